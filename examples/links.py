@@ -1,4 +1,4 @@
-"""Short links with FastAPI. A link leads to a long address, counts its visits, and can end by itself.
+"""Short links with FastAPI. A link leads to a long address, counts its visits, and can expire.
 
     uvicorn --app-dir examples links:app
     curl -X PUT localhost:8000/links/py --json '{"url": "https://www.python.org/", "days": 30}'
@@ -46,9 +46,9 @@ app = FastAPI(lifespan=lifespan)
 
 @app.put("/links/{name}")
 async def make(name: str, link: Link) -> Link:
-    """Make a link. A caller that gets no response sends the same again."""
+    """Make a link. A caller that gets no response retries it."""
     if link.days is not None and not 1 <= link.days <= 3650:
-        raise HTTPException(422, "A link can end after 1 to 3650 days.")
+        raise HTTPException(422, "A link can expire after 1 to 3650 days.")
     ttl = link.days * 24 * 3600 if link.days else None
     made = await kv.txn(
         compare=[links.absent(name)],
@@ -74,7 +74,7 @@ async def visit(name: str) -> RedirectResponse:
     link = await links.get(name)
     if link is None:
         raise HTTPException(404, "There is no such link.")
-    # The link may have ended since. Without the condition, a new counter would stay for ever.
+    # The link may have expired since. Without the condition, a new counter would stay for ever.
     await kv.txn(compare=[visits.present(name)], success=[visits.add_op(name, 1)])
     return RedirectResponse(link.url)
 
@@ -82,4 +82,4 @@ async def visit(name: str) -> RedirectResponse:
 @app.exception_handler(kvstore.OutcomeUnknown)
 @app.exception_handler(kvstore.Unavailable)
 async def try_again(_: Request, error: Exception) -> JSONResponse:
-    return JSONResponse({"detail": "The store did not answer. Send the same again."}, 503, {"Retry-After": "1"})
+    return JSONResponse({"detail": "The store did not respond. Retry the request."}, 503, {"Retry-After": "1"})

@@ -68,7 +68,7 @@ async def main(orders_url: str, port: int) -> None:
                     if await take_page(kv, orders):
                         continue
                 except (aiohttp.ClientError, TimeoutError) as error:
-                    print(f"the order service does not answer: {error}", file=sys.stderr)
+                    print(f"the order service does not respond: {error}", file=sys.stderr)
                 await asyncio.sleep(1)
 
 

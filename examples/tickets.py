@@ -30,7 +30,7 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
 
     @app.put("/orders/<number>")
     def buy(number: str) -> ResponseReturnValue:
-        """Sell one ticket. The buyer chooses the order's number, and sends it again if no response comes."""
+        """Sell one ticket. The buyer chooses the order's number, and retries if no response comes."""
         buyer = request.form["buyer"]
         try:
             sale = kv.txn(
@@ -58,7 +58,7 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
     @app.errorhandler(kvstore.Unavailable)
     def try_again(error: kvstore.KvError) -> ResponseReturnValue:
         app.logger.warning("%s", error)
-        return {"problem": "The store did not answer. Send the same order again."}, 503, {"Retry-After": "1"}
+        return {"problem": "The store did not respond. Retry the same order."}, 503, {"Retry-After": "1"}
 
     return app
 

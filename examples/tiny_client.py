@@ -19,7 +19,7 @@ class Error(Exception):
 
 
 class Client:
-    """Repeats a request for up to `timeout_s`. A write takes effect at most once. Make one for each thread."""
+    """Retries a request for up to `timeout_s`. A write takes effect at most once. Make one for each thread."""
 
     def __init__(self, endpoints: str, name: str = "", secret: str = "") -> None:
         self.addresses, self.key, self.timeout_s = endpoints.split(","), [name, secret] if name else [], 10.0
@@ -48,7 +48,7 @@ class Client:
         return self.write(request, may_reopen=False)
 
     def call(self, frame: list[Any], changes: bool = False) -> Any:
-        deadline, in_doubt = time.monotonic() + self.timeout_s, False
+        deadline, is_unknown = time.monotonic() + self.timeout_s, False
         while True:
             is_sent = False
             try:
@@ -64,10 +64,10 @@ class Client:
             code, message, leader = (*response[2][1:3], "") if response[0] == ANSWER else response[2:5]
             if response[0] == ANSWER and code not in TRY_AGAIN | NOT_FINAL:
                 raise Error(code, message)
-            in_doubt |= changes and (code == "outcome_unknown" or (is_sent and response[1] == 0))
+            is_unknown |= changes and (code == "outcome_unknown" or (is_sent and response[1] == 0))
             self.close()
             if code not in TRY_AGAIN or time.monotonic() > deadline:
-                raise Error("outcome_unknown" if in_doubt else code, message)
+                raise Error("outcome_unknown" if is_unknown else code, message)
             first = leader or self.addresses[1 % len(self.addresses)]
             self.addresses = list(dict.fromkeys([first, *self.addresses[1:], self.addresses[0]]))
             time.sleep(0.05)

@@ -18,7 +18,7 @@ import kvstore
 
 
 def factorize(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[int]) -> None:
-    """Do one job. The writes of `txn` are committed together with the end of the job, so each job is counted once."""
+    """Do one job. The writes of `txn` are committed together with the job's deletion, so each job is counted once."""
     if job.value < 2:
         raise kvstore.Park("too_small", "Only numbers from 2 on have prime factors")
     txn.put(("factors", job.value), " * ".join(map(str, factors(job.value))))

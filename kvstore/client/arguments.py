@@ -80,7 +80,7 @@ def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
 
 
 def lease_for(ttl: float) -> int:
-    """Return a `lease` for `Put` and `Append` with which the record is deleted after `ttl` seconds. See `Client.put`.
+    """Return a `lease` for `Put` and `Append` with which the record expires after `ttl` seconds. See `Client.put`.
 
         await kv.txn(success=[kvstore.Put("code/ada", "1234", lease=kvstore.lease_for(60))])
 

@@ -1,12 +1,10 @@
-"""`Client`: the calls that a program makes.
+"""`Client`: the public calls of the store.
 
-This module turns calls into requests, and answers into return values. The rest is elsewhere: `pool.py` finds the node
-to ask, `call.py` sends requests and repeats them, `session.py` makes writes take effect once, `transaction.py` has
-optimistic transactions.
+This module converts calls to requests, and responses to return values. In `transport/`, `pool.py` chooses the node,
+`call.py` sends and retries requests, and `session.py` makes these retries idempotent for writes.
 
 A client can be used on several event loops. It has connections and a session for each of them (`loop_state.py`). After
-a fork, the child begins with connections and a session of its own. A watch, lease or lock belongs to the loop on which
-it was begun.
+a fork, the child opens its own connections and session. A watch, lease or lock belongs to the loop that created it.
 """
 
 from __future__ import annotations
@@ -123,13 +121,13 @@ from kvstore.system.paths import absolute_path
 if TYPE_CHECKING:  # type checkers bring this module with them
     from typing_extensions import TypeForm
 
-# For each level: its number in a request, and the nodes that may answer.
+# For each level: its number in a request, and the nodes that may serve it.
 _LEVELS: dict[str, tuple[int, Route]] = {
     "linearizable": (codec.ReadLevel.LINEARIZABLE, Route.ANY),
     "local": (codec.ReadLevel.LOCAL, Route.REPLICA),
 }
 
-# With turns, the second attempt commits. More are for a transaction that reads other keys each time.
+# With a write intent, the second attempt commits. More are for a transaction that reads other keys each time.
 TRANSACTION_ATTEMPTS = 32
 # The first wait is about as long as a commit. The last spreads hundreds of writers over as many commits.
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
@@ -143,24 +141,29 @@ _log = logging.getLogger("kvstore")
 
 
 class Client:
-    """The calls of a store, for asyncio. `kvstore.connect` and `kvstore.open_embedded` return a client.
+    """The asyncio client of a store. `kvstore.connect` and `kvstore.open_embedded` return one.
 
         async with kvstore.connect("127.0.0.1:7421") as kv:
             await kv.put(b"user/1", b"Ada")
             record = await kv.get(b"user/1")  # record.value == b"Ada"
 
-    Without a block, write `kv = await kvstore.connect(...)`, and `await kv.close()` at the end. Make one client for a
-    process, not one for each request: any number of tasks can share it.
+    Without a block, write `kv = await kvstore.connect(...)`, and `await kv.close()` at the end. Create one client per
+    process, not one per request. Any number of tasks can share it, and concurrent calls are batched, which raises
+    throughput.
 
-    This holds for every call:
+    Writes are linearizable, and so are reads by default. Each write creates a new *revision* of the store. The store
+    keeps earlier versions of records (MVCC) until they are compacted, so you can read and watch from a past revision.
 
-    - It ends within `timeout` seconds. If the call has no `timeout`, the client's `timeout_s` counts.
-    - Its errors say what you can do. `Refused`: nothing changed, and the same call would fail again. `Unavailable`:
-      nothing changed, and the call may succeed later. `OutcomeUnknown`: the write took effect once, or not at all.
+    For every call:
+
+    - It returns or raises within `timeout` seconds. The default is the client's `timeout_s`.
+    - The class of an error says what you can do. `Refused`: nothing changed, and a retry would fail again.
+      `Unavailable`: nothing changed, and a retry may succeed. `OutcomeUnknown`: the write took effect once, or not at
+      all, so retry it only if it is idempotent.
     - A key or prefix is bytes, text, or a tuple such as `("user", 1)`. A value is bytes or text. Records come back with
       bytes: `record.parts` is the key as a tuple, and `record.text` is the value as text.
     - If an argument has a wrong type or value, it raises `TypeError` or `ValueError`, and sends nothing.
-    - The client repeats a request by itself if a node fails. A write never takes effect twice.
+    - If a node fails, the client retries automatically. These retries never apply a write twice.
     - You can cancel it. A write that was already sent may still take effect.
     """
 
@@ -188,18 +191,18 @@ class Client:
         self._connector = connector
         self._tls = tls
         self._chance = chance
-        self._cluster_met = ""  # the id of the cluster that answered last
+        self._cluster_met = ""  # the id of the cluster that responded last
         self._revision = 0
         self._closed = False
         self._state: LoopState | None = None  # of the loop that called last
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
         self.around_request: Callable[[object], AbstractContextManager[object]] | None = None
         """For tracing: a function that gets each read or write, such as a `Txn`, and returns a context manager. The
-        request runs within it, with all its repetitions."""
+        request runs within it, with all its retries."""
         tell_of_forks(self)
 
     async def start(self) -> None:
-        """Begin to connect, without waiting for it.
+        """Start connecting in the background.
 
         You rarely need this: the first call also does it. After `close`, a client can be used again only if it is
         started again. `async with` and `with` do that.
@@ -210,7 +213,7 @@ class Client:
     async def close(self) -> None:
         """Close the session and all connections. May be called twice.
 
-        A call that still waits for its response raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it
+        A call in flight raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it
         is a write that a node may have received.
         """
         if self._closed:
@@ -261,10 +264,10 @@ class Client:
             await kv.put(("user", 1), "Ada")
             await kv.put(("session", "ab12"), "Ada", ttl=60)  # deleted after a minute
 
-        - `ttl`: delete the record after this many seconds, at least 1. It is never deleted earlier. It can be read for
-          about two seconds longer, plus a thousandth of `ttl`. Each put begins the time anew.
-        - `lease`: the id of a lease. The record is deleted when that lease ends. Without `ttl` and `lease`, the record
-          stays, even if it had one of them before. `lease=record.lease` keeps the end that a record has.
+        - `ttl`: the record expires after this many seconds, at least 1. It never expires earlier, and may remain
+          readable for about two more seconds, plus a thousandth of `ttl`. Each put resets the time.
+        - `lease`: the id of a lease. The record is deleted when that lease expires or is revoked. Without `ttl` and
+          `lease`, the record is permanent, even if it had one before. `lease=record.lease` keeps its current expiry.
         - `prev`: also return the record as it was before, or `None` if there was none.
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
@@ -283,7 +286,7 @@ class Client:
 
         Deleting a key that is not there is not an error. With `prev`, the result also has the deleted records.
 
-        All keys are deleted at the same moment. Raises `Refused` with the code `range_too_large` if there are more than
+        All keys are deleted atomically. Raises `Refused` with the code `range_too_large` if there are more than
         25,000 records or 32 MiB: then delete the range in parts.
         """
         check_not_in_function(self)
@@ -307,7 +310,7 @@ class Client:
         max: int | None = None,
         timeout: float | None = None,
     ) -> AddResult:
-        """Add `delta` to the number at `key`. Returns the sum, as `value`.
+        """Atomically add `delta` to the number at `key`. Returns the sum, as `value`.
 
             result = await kv.add(b"stock/42", -1, min=0)  # take one from stock, if there is one
             print(result.value)
@@ -335,7 +338,7 @@ class Client:
             result = await kv.append("log/", "opened")
             print(result.key)  # b"log/0000000000000000043-0000"
 
-        A later write always gets a greater key. So a reader who goes on at `key_after(last)` misses no record. `ttl`
+        A later write always gets a greater key. So a reader who continues at `key_after(last)` misses no record. `ttl`
         and `lease` are the same as in `put`.
 
         Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
@@ -379,10 +382,10 @@ class Client:
         return expect(await self._write(request, timeout), TxnResult)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
-        """Forget the history before `revision`. Returns that revision.
+        """Discard the MVCC versions that were replaced before `revision`. Returns that revision.
 
         Reads and watches at an older revision then raise `Refused` with the code `revision_compacted`. The store also
-        forgets old history by itself, so you rarely need this.
+        compacts automatically, so you rarely need this.
 
         If a follower of backups has not saved these revisions yet, the call waits for it, for up to a minute. `timeout`
         does not count that wait. If leaders keep changing, it may end with `Refused` and the code `backup_behind`.
@@ -430,25 +433,25 @@ class Client:
                 await kv.put(b"online/host-1", b"", lease=lease.id)
                 await serve()
 
-        The client keeps the lease alive during the block. If the client dies or is cut off, the lease ends after
-        `ttl_s` seconds. `on_lost` is called if the lease is lost before the end of the block.
+        The client keeps the lease alive during the block. If the client dies or is disconnected, the lease expires
+        after `ttl_s` seconds. `on_lost` is called if the lease is lost before the end of the block.
         """
         return Lease(self, ttl_s, on_lost)
 
     async def grant_lease(self, ttl_s: float, *, lease: int = 0, timeout: float | None = None) -> LeaseResult:
-        """Grant a lease that lives `ttl_s` seconds, and return its id, as `lease`. `keep_lease` makes it live longer.
+        """Grant a lease that expires after `ttl_s` seconds, and return its id, as `lease`. `keep_lease` renews it.
 
             granted = await kv.grant_lease(60)
             await kv.put(b"session/ab12", b"user/1", lease=granted.lease)  # deleted after a minute
 
-        `lease` is an id of your own choice, or 0 for any free one. A lease lives at least one second. Raises `Refused`
+        `lease` is an id of your own choice, or 0 for any free one. `ttl_s` is at least 1. Raises `Refused`
         with the code `lease_exists` or `too_many_leases`.
         """
         check_int("lease", lease)
         return expect(await self._write(GrantLease(ttl_ms(ttl_s), lease), timeout), LeaseResult)
 
     async def keep_lease(self, lease: int, *, timeout: float | None = None) -> LeaseResult:
-        """Let a lease live for its whole time again, from now on. Returns that time, as `ttl_ms`.
+        """Renew a lease for its full time to live. Returns that time, as `ttl_ms`.
 
         Raises `Refused` with the code `lease_not_found`.
         """
@@ -456,7 +459,7 @@ class Client:
         return expect(await self._write(KeepLease(lease), timeout), LeaseResult)
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult:
-        """End a lease, and delete its records in one revision. Returns how many there were, as `count`.
+        """Revoke a lease, and delete its records in one revision. Returns how many there were, as `count`.
 
         Raises `Refused` with the code `lease_not_found`.
         """
@@ -464,7 +467,7 @@ class Client:
         return expect(await self._write(RevokeLease(lease), timeout), DoneResult)
 
     async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
-        """Return how long a lease still lives, as `remaining_ms`, and how many records are under it, as `key_count`.
+        """Return the time until a lease expires, as `remaining_ms`, and the number of its records, as `key_count`.
 
         With `keys`, also return the keys of those records.
 
@@ -499,20 +502,19 @@ class Client:
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Lock:
-        """Return a lock for an `async with` block. Only one client at a time holds the lock `name`; others wait in
-        line.
+        """Return a lock for an `async with` block. One client at a time holds the lock `name`, in FIFO order.
 
             async with kv.lock("reports") as lock:
                 await kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
 
-        - `ttl_s`: if the holder dies, the others wait this many seconds for its lock to end.
+        - `ttl_s`: if the holder dies, its lock expires after this many seconds.
         - `wait_s`: give up after this many seconds, with `Unavailable` and the code `lock_held`. 0 means: only if the
           lock is free now. Without it, wait as long as it takes.
         - `on_lost`: called if the lock is lost before the end of the block.
 
-        A holder that was paused or cut off may have lost its lock without knowing it. So add `lock.held` to the
-        conditions of each transaction, or send `lock.token` to other systems. `docs/store/consistency.md` says
-        more.
+        A holder that was paused or disconnected may have lost its lock without knowing it. So add `lock.held` to the
+        conditions of each transaction, or send the fencing token `lock.token` to other systems. See
+        `docs/store/consistency.md`.
 
         If the store cannot be reached for long, a client that waits gets `Unavailable` with the code `lock_lost`.
         """
@@ -553,16 +555,16 @@ class Client:
     ) -> TypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. This sends nothing.
 
-            emails = kv.queue("mails", str)
-            await mails.put("ada@example.com", delay_s=60)
+            emails = kv.queue("emails", str)
+            await emails.put("ada@example.com", delay_s=60)
 
-        - `name`: text or a tuple. The records are below `_queue/mails/`, apart from all collections and other queues.
+        - `name`: text or a tuple. The records are below `_queue/emails/`, apart from all collections and other queues.
           Bytes are the prefix itself, as for `Queue`: keep no other records there.
         - `kind`: as for `collection`: a dataclass, a msgspec struct, or a type such as `int` or `dict`.
         - `attempts_max`: when this many attempts have failed, a job becomes a dead letter.
-        - `pause_min_s`, `pause_max_s`: the pause after a failed attempt doubles from the first to the second.
+        - `pause_min_s`, `pause_max_s`: the bounds of the exponential backoff between attempts.
 
-        Only workers use the last three. With the defaults, they try a job for about two hours.
+        Only workers use the last three. With the defaults, they retry a job for about two hours.
         """
         return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s))
 
@@ -578,11 +580,11 @@ class Client:
                 print(record.value)
 
         - `level`: `"linearizable"` sees every write that was acknowledged before the call began, whoever wrote it.
-          `"local"` asks a single node, which is cheaper. Its response may be a little old, but never older than what
-          this client has seen.
-        - `revision`: read the record as it was at this revision. 0 is the newest.
+          `"local"` asks a single replica, which has lower latency. The result may be stale, but is never older than
+          what this client has seen.
+        - `revision`: read the MVCC version that the record had at this revision. 0 is the newest.
 
-        Raises `Refused` with the code `revision_compacted` if that revision is forgotten, or `revision_in_future` if
+        Raises `Refused` with the code `revision_compacted` if that revision was compacted, or `revision_in_future` if
         the store has not reached it. (A `local` read waits for its node to reach it.)
         """
         check_int("revision", revision)
@@ -719,10 +721,10 @@ class Client:
             async for record in kv.scan(prefix=b"order/"):
                 print(record.key, record.value)
 
-        The client reads `page_records` records at a time, all as of the revision of the first page. So later writes do
-        not show. `timeout` is for each page. The other arguments are those of `range`.
+        The client reads `page_records` records at a time, all from the MVCC snapshot of the first page, so later writes
+        are not visible. `timeout` is for each page. The other arguments are those of `range`.
 
-        Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps its history.
+        Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
         start, end = bounds(start, end, prefix)
         if end is None:
@@ -755,10 +757,10 @@ class Client:
             page = await kv.page(("orders", "ada"), limit=20)
             page = await kv.page(("orders", "ada"), limit=20, cursor=page.cursor)
 
-        A cursor is text that fits into a URL, and it never expires. It may come from a stranger: no cursor leads out of
+        A cursor is text that fits into a URL, and it never expires. It may be untrusted input: no cursor leads out of
         the prefix. It is not encrypted, and has the last key of the page without the prefix.
 
-        Each page shows the store as it is now. A record that exists all the time is on exactly one page. A page also
+        Pages are not one snapshot. A record that exists throughout is on exactly one page. A page also
         ends at 1 MiB. The other arguments are those of `range`.
 
         Raises `ValueError` if the cursor is damaged, or comes from another prefix or order.
@@ -789,7 +791,7 @@ class Client:
 
         This is how `kvstore verify` compares replicas: if two of them return different hashes, one is damaged. One call
         hashes at most `limit` records or `limit_bytes` bytes, and returns the `last` key in the hash, which is empty at
-        the end of the range. `address` is the node to ask. Without it, any node answers.
+        the end of the range. `address` is the node to ask. Without it, any node responds.
         """
         request = model.Digest(key_bytes(start, "start"), key_bytes(end, "end"), revision, limit, limit_bytes)
         level = codec.ReadLevel.LOCAL
@@ -855,8 +857,8 @@ class Client:
         future: bool = False,
         timeout: float | None = None,
     ) -> Watch:
-        """Return an iterator over all changes of one key, a range or a prefix. Each comes once, in the order of the
-        revisions.
+        """Return an iterator over all changes of one key, a range or a prefix. Each is delivered
+        exactly once, in revision order.
 
             async for event in kv.watch(prefix=b"order/"):
                 print(event.key, event.record)  # `record` is None if the key was deleted
@@ -873,7 +875,7 @@ class Client:
         - `marks`: `Watch.revisions` also says up to which revision nothing has happened.
         - `timeout`: raise `Unavailable` if no node serves the watch for this many seconds.
 
-        Raises `Refused` with the code `revision_compacted` if the history from there on is forgotten. It raises
+        Raises `Refused` with the code `revision_compacted` if `from_revision` was compacted. It raises
         the same if the store has lost changes that the watch has seen, as after a restore.
         """
         start, end = bounds(start, end, prefix)
@@ -898,7 +900,7 @@ class Client:
     # --- optimistic transactions --------------------------------------------------------------------------------------
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
-        """Return one attempt at a transaction that reads first and then writes. `run_transaction` also repeats it.
+        """Return an optimistic, strictly serializable transaction. Unlike `run_transaction`, it is not retried.
 
             async with kv.transaction() as txn:
                 cart = await txn.get(b"cart/1")
@@ -906,7 +908,7 @@ class Client:
                     txn.delete(b"cart/1")
                     txn.put(b"order/1", cart.value)
 
-        All reads in the block see one revision, and the writes of the transaction itself. The end of the block commits.
+        All reads in the block see one MVCC snapshot, and the transaction's own writes. Leaving the block commits.
         If another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
         exception in the block also writes nothing. `timeout` is for each read and for the commit.
         """
@@ -919,7 +921,7 @@ class Client:
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> _T:
-        """Run `body(txn)` as a transaction, and return its result. If another client was faster, run it again.
+        """Run `body(txn)` as a transaction, and return its result. Retry it after a conflict.
 
             async def order(txn):
                 cart = await txn.get(b"cart/1")
@@ -929,16 +931,16 @@ class Client:
 
             await kv.run_transaction(order)
 
-        `body` may run several times, up to `attempts`, so it must change nothing outside `txn`. If it raises an
+        `body` may run several times, up to `attempts`, so it must have no side effects outside `txn`. If it raises an
         exception, nothing is written. In `body`, this client's `put`, `add`, `append`, `delete`, `delete_prefix` and
         `run_transaction` raise `RuntimeError`, also through a collection or a queue.
 
-        After a conflict, the transaction waits for its turn: first come, first served, among all clients. During its
-        turn, other writes of the keys that it read wait, for at most 2 seconds. `timeout` is for the waiting, and also
-        for each read and for the commit.
+        After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
+        intent, other writes of the keys that it read wait, for at most 2 seconds. `timeout` applies to this wait, to
+        each read, and to the commit.
 
-        Raises `Conflict` if it got no turn in time or if all attempts failed, and `OutcomeUnknown` if nobody knows
-        whether the commit took effect. After that it does not try again.
+        Raises `Conflict` if it got no write intent in time or if all attempts failed. Raises `OutcomeUnknown`, without
+        a retry, if the commit may or may not have taken effect.
         """
         check_not_in_function(self)
         tries = Attempts(self, attempts, timeout)
@@ -956,16 +958,15 @@ class Client:
                     if not txn.conflicted:
                         raise
                     refusal = error
-                await tries.wait_for_turn(refusal)
+                await tries.wait_for_retry(refusal)
         finally:
             with suppress(RuntimeError):  # the garbage collector has closed this coroutine, outside its loop
-                tries.end_turn()
+                tries.release_intent()
 
     async def wait_for_others(self, attempt: int) -> None:
-        """Wait for a random time after a conflict, before a program repeats its own `txn`. `run_transaction` needs
-        no such call.
+        """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this by itself.
 
-        The more attempts there were, the longer the wait may be, up to 0.25 seconds.
+        The wait is random, and grows exponentially with `attempt`, up to 0.25 seconds.
         """
         chance = self._loop_state().chance.random()
         await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, chance))
@@ -975,7 +976,7 @@ class Client:
     async def status(self, address: str = "", *, digest: bool = False, timeout: float | None = None) -> NodeStatus:
         """Return what one node says about itself and its cluster: its role, the leader, the members.
 
-        `address` is the node to ask, as `host:port`. Without it, any node answers. With `digest`, the node also hashes
+        `address` is the node to ask, as `host:port`. Without it, any node responds. With `digest`, the node also hashes
         all its records, which takes longer the more there are.
         """
         return await self._status(address, digest, timeout)
@@ -1071,13 +1072,12 @@ class Client:
         """Remove a member from the cluster. Returns the others.
 
         Raises `Refused` with the code `would_lose_quorum` if the nodes that are alive would not be a majority of the
-        rest. With `force` the member is removed all the same. The cluster then stands still until enough of the rest
-        are back.
+        rest. `force` removes the member anyway. The cluster is then unavailable until enough of the rest are back.
         """
         return await self._admin(lambda id: codec.MemberRemove(id, name, force), timeout)
 
     async def transfer_leader(self, name: str = "", *, timeout: float | None = None) -> tuple[Member, ...]:
-        """Make `name` the leader. Without a name, the leader chooses its successor. Returns all members.
+        """Transfer leadership to `name`. Without a name, the leader chooses its successor. Returns all members.
 
         Raises `Unavailable` with the code `transfer_failed` if the node did not take over, and `Refused` with the code
         `member_unknown` or `not_voter`.
@@ -1171,7 +1171,7 @@ class Client:
 
             secret = await kv.access_rotate("shop", overlap_s=24 * 3600)
 
-        `access_end_secret` ends the old secret earlier. `secret` is that of `access_add`.
+        `access_end_secret` revokes the old secret earlier. `secret` is that of `access_add`.
 
         Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are valid already.
         """
@@ -1181,8 +1181,8 @@ class Client:
         return secret
 
     async def access_end_secret(self, name: str, number: int, *, timeout: float | None = None) -> None:
-        """End one of the two secrets of an access key. `number` is that of the secret in `access_list`. The other one
-        stays valid.
+        """Revoke one of the two secrets of an access key. `number` is that of the secret in `access_list`. The other
+        one stays valid.
 
         Raises `Refused` with the code `access_key_unknown`, or `invalid_request` if there is only one secret.
         """
@@ -1228,8 +1228,8 @@ class Client:
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._respond(self._begin_write(request, timeout), request)
-        return await self._respond(self._begin_write(request, timeout), request)
+                return await self._result_of(self._begin_write(request, timeout), request)
+        return await self._result_of(self._begin_write(request, timeout), request)
 
     def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
         body = _encode(request)
@@ -1245,8 +1245,10 @@ class Client:
     ) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._respond(self._begin_read(request, level, revision, timeout, route, address), request)
-        return await self._respond(self._begin_read(request, level, revision, timeout, route, address), request)
+                return await self._result_of(
+                    self._begin_read(request, level, revision, timeout, route, address), request
+                )
+        return await self._result_of(self._begin_read(request, level, revision, timeout, route, address), request)
 
     def _begin_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
@@ -1255,7 +1257,7 @@ class Client:
         limits.check_read(request, len(body))
         state = self._loop_state()
         loop = state.loop
-        # Taken now: answers that come while this read waits must not make it wait for more.
+        # Taken now: responses that come while this read waits must not make it wait for more.
         is_of_now = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
         least = max(self._revision, revision) if is_of_now else 0
         deadline = loop.time() + self._timeout(timeout)
@@ -1281,8 +1283,8 @@ class Client:
         """Run commands, as a gateway does. Returns a future and no coroutine, because that is faster.
 
         `writes` is whether one of the commands may change something. The future raises what every call raises.
-        If a write ends with `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store answers
-        again, within a minute. If this result has no answers, the commands have not run, and never will.
+        If a write raises `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store responds
+        again, within a minute. If its `answers` are empty, the commands have not run, and never will.
         """
         call: Call
         if writes and on_late is not None:
@@ -1298,7 +1300,7 @@ class Client:
             call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    async def _respond(self, call: Call, request: object = None) -> object:
+    async def _result_of(self, call: Call, request: object = None) -> object:
         seen = self._revision
         try:
             result = await call.future
@@ -1326,14 +1328,14 @@ class Client:
             address=address,
         )
         state.dispatcher.submit(call)
-        return expect(await self._respond(call), codec.StatusAnswer).status
+        return expect(await self._result_of(call), codec.StatusAnswer).status
 
     async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
         state = self._loop_state()
         loop = state.loop
         call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, changes=True)
         state.dispatcher.submit(call)
-        return expect(await self._respond(call), codec.AdminAnswer).members
+        return expect(await self._result_of(call), codec.AdminAnswer).members
 
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
         if request.revision:
@@ -1376,7 +1378,7 @@ class Client:
         return state
 
     def _joined(self, cluster_id: str) -> bool:
-        """Note which cluster has answered. Returns True if it is not the one that answered before. Then the revisions
+        """Note which cluster has responded. Returns True if it is not the one that responded before. Then the revisions
         that the old cluster returned mean nothing any more."""
         before, self._cluster_met = self._cluster_met, cluster_id
         if not before or before == cluster_id:
@@ -1411,7 +1413,7 @@ def client_closed() -> Unavailable:
 def expect(result: object, kind: type[_T]) -> _T:
     """Return `result`, which has to be of this type. Raises `InternalError`."""
     if not isinstance(result, kind):
-        raise InternalError(f"the server answered with {type(result).__name__} instead of {kind.__name__}")
+        raise InternalError(f"the server responded with {type(result).__name__} instead of {kind.__name__}")
     return result
 
 

@@ -284,7 +284,7 @@ class Collection(CollectionParts[T]):
     async def put(
         self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> PutResult:
-        """Set `key` to `value`. With `ttl`, the record is deleted after that many seconds. Returns the `revision`."""
+        """Set `key` to `value`. With `ttl`, the record expires after that many seconds. Returns the `revision`."""
         return await self._client.put(*self._layout.encoded(key, value), ttl=ttl, lease=lease, timeout=timeout)
 
     async def append(
@@ -343,8 +343,8 @@ class Collection(CollectionParts[T]):
     ) -> AsyncIterator[Item[T]]:
         """Iterate over the items in the order of their keys, as they were when the scan began.
 
-        Each of these leaves out some keys. Only those remain that begin with the parts of `prefix`, are at least
-        `start`, are greater than `after`, and are less than `end`.
+        The arguments are filters. A key must begin with the parts of `prefix`, be at least `start`, greater than
+        `after`, and less than `end`.
         """
         low, high = self._layout.bounds(prefix, start, after, end)
         records = self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout)
@@ -479,5 +479,5 @@ class CollectionWatch(AsyncBlock, Generic[T]):
         return self._watch.fingerprint
 
     async def close(self) -> None:
-        """End the watch. May be called twice."""
+        """Close the watch. May be called twice."""
         await self._watch.close()

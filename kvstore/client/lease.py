@@ -1,14 +1,14 @@
 """Leases that the client keeps alive while a block runs: `async with kv.lease(10) as lease: ...`.
 
-The promise: for `valid_for_s` seconds from now, the lease exists, and so do the records under it. After that, the store
-may end it at any moment. The time is counted on this process's monotonic clock, from the moment when the last
-successful keep-alive was *sent*. 2 % are taken off, because clocks differ.
+The promise: for `valid_for_s` seconds from now, the lease exists, and so do the records under it. After that, it may
+expire at any moment. The time is counted on this process's monotonic clock, from the moment when the last successful
+keep-alive was *sent*. 2 % are taken off, because clocks differ.
 
-During an outage, the client repeats the keep-alive as long as the lease surely exists. The lease is lost if the store
-says so, or if no keep-alive was answered for its whole time to live.
+During an outage, the client retries the keep-alive as long as the lease surely exists. The lease is lost if the store
+says so, or if no keep-alive succeeded within its whole time to live.
 
 Two things are not promised. A process that was paused (a long garbage collection, a stopped container) notices a loss
-only afterwards. And a lease that somebody else revokes ends at once, while `valid_for_s` counts on until the next
+only afterwards. And a lease that somebody else revokes is gone at once, while `valid_for_s` counts on until the next
 keep-alive is refused, which takes at most a third of the time to live. If an action must not happen twice, send the
 lease's id to the other system, and let that system refuse older ids.
 """
@@ -37,7 +37,7 @@ KEEPS_PER_TTL = 3
 RETRIES_PER_KEEP = 10
 
 _BLOCKED = (
-    "the event loop stood still for %.0f s, so lease %d was not kept alive and may have ended; run blocking code with "
+    "the event loop stood still for %.0f s, so lease %d was not renewed and may have expired; run blocking code with "
     "`await asyncio.to_thread(...)`"
 )
 _log = logging.getLogger("kvstore")
@@ -76,7 +76,7 @@ class Lease(AsyncBlock):
 
     @property
     def ttl_s(self) -> float:
-        """How many seconds the lease lives without a keep-alive."""
+        """The time to live: after how many seconds without a keep-alive the lease expires."""
         return self._ttl_s
 
     @property
@@ -88,7 +88,7 @@ class Lease(AsyncBlock):
 
     @property
     def lost(self) -> bool:
-        """True if the store has ended the lease, or if no keep-alive was answered for its whole time to live."""
+        """True if the lease has expired or was revoked, or if no keep-alive succeeded within its whole time to live."""
         return self.valid_for_s == 0.0
 
     async def __aenter__(self) -> Lease:
@@ -103,7 +103,7 @@ class Lease(AsyncBlock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Revoke the lease and delete its records. If the store cannot be reached, the lease ends by itself later."""
+        """Revoke the lease and delete its records. If the store cannot be reached, the lease expires later."""
         assert self._task is not None
         if kind is GeneratorExit and not _is_loop_running():
             self._drop()
@@ -119,7 +119,7 @@ class Lease(AsyncBlock):
                     raise
 
     def _drop(self) -> None:
-        """Stop keeping the lease alive, so that it ends by itself. This is for a coroutine that is closed in its
+        """Stop keeping the lease alive, so that it expires. This is for a coroutine that is closed in its
         middle, as the garbage collector may do: nothing can be awaited there."""
         assert self._loop is not None
         assert self._task is not None
@@ -144,10 +144,10 @@ class Lease(AsyncBlock):
         return result
 
     async def _again(self) -> LeaseResult:
-        """Wait until the next keep-alive is due, and send it until it is answered.
+        """Wait until the next keep-alive is due, and retry it until it succeeds.
 
-        Raises the error that ended the lease: `Refused` from the store, or `Unavailable` (`timeout`) if no keep-alive
-        was answered for its whole time to live.
+        Raises the error by which the lease was lost: `Refused` from the store, or `Unavailable` (`timeout`) if no
+        keep-alive succeeded within its whole time to live.
         """
         assert self._loop is not None
         every_s = self._ttl_s / KEEPS_PER_TTL
@@ -166,11 +166,11 @@ class Lease(AsyncBlock):
                 raise
             except KvError as error:
                 last = f" (last error: {error})"  # the lease is lost only when its time is over
-        silence = f"no keep-alive of lease {self.id} was answered for its whole time to live, {self._ttl_s:g} s"
-        raise Unavailable(f"{silence}, so it may have ended{last}", code="timeout")
+        silence = f"no keep-alive of lease {self.id} succeeded within its whole time to live, {self._ttl_s:g} s"
+        raise Unavailable(f"{silence}, so it may have expired{last}", code="timeout")
 
     def _name_blocking_code(self, due: float) -> None:
-        """Log a warning if the lease may have ended because this was called much later than `due`."""
+        """Log a warning if the lease may have expired because this was called much later than `due`."""
         assert self._loop is not None
         late_s = self._loop.time() - due
         if self.lost and late_s > self._ttl_s / KEEPS_PER_TTL:
@@ -187,8 +187,8 @@ class Lease(AsyncBlock):
 async def keep_alive(calls: LeaseCalls, lease: int) -> AsyncIterator[LeaseResult]:
     """Keep an existing lease alive as long as the caller iterates. Yields each response, the first one at once.
 
-    Raises the error of the first keep-alive if that fails. Later it raises the error that ended the lease: `Refused`
-    from the store, or `Unavailable` (`timeout`) if no keep-alive was answered for its whole time to live.
+    Raises the error of the first keep-alive if that fails. Later it raises the error by which the lease was lost:
+    `Refused` from the store, or `Unavailable` (`timeout`) if no keep-alive succeeded within its whole time to live.
     """
     kept = Lease(calls, LEASE_TTL_MS_MIN / 1000, None)
     yield await kept._adopt(lease)

@@ -1,21 +1,21 @@
-"""Locks and elections: one holder at a time, in the order of asking, with a fencing token.
+"""Locks and elections: one holder at a time, in FIFO order, with a fencing token.
 
     async with kv.lock("reports") as lock:
         await kv.txn(compare=[lock.held], success=[...])
 
 Each client that wants the lock writes a key of its own under the lock's name, under a lease that it keeps alive. The
 client whose key was created first holds the lock. Every other client waits until the key right before its own is
-deleted. So the end of a holder wakes one waiter, not all. A waiter knows the last few keys before its own. If all of
+deleted. So a release wakes one waiter, not all. A waiter knows the last few keys before its own. If all of
 those are gone, it waits for the holder. It reads only a few keys, however many clients wait. But the store scans all
 keys of the lock for that, of which there may be `SCANNED_MAX`.
 
 The promises of a lock, and their limits:
 
 - While `lock.valid_for_s` is above 0, nobody else holds the lock. This process's clock counts that time, as for a lease
-  (`lease.py`). There is one exception: somebody may end the lock from outside. If the holder's key is deleted (an
+  (`lease.py`). There is one exception: somebody may break the lock from outside. If the holder's key is deleted (an
   ordinary key, which `delete("", "")` also deletes), the next client gets the lock. The old holder notices when it
   next uses `lock.held`. If the holder's lease is revoked, it notices within a third of the time to live.
-- A holder that is paused, cut off or slow may lose the lock without knowing it. That is so with every lock that ends
+- A holder that is paused, cut off or slow may lose the lock without knowing it. That is so with every lock that expires
   when its holder dies. So the lock alone does not prevent late writes. The next two do.
 - `lock.held`, a condition for transactions in this store. They take effect only if the lock is still held at that
   moment. This is exact, and needs no clock.
@@ -23,10 +23,10 @@ The promises of a lock, and their limits:
   greatest that they have seen. It is the create revision of the holder's key.
 - It is fair: first come, first served, in the order in which the store received the requests.
 
-If no majority answers, a holder keeps the lock as long as its lease surely exists. A waiter also keeps its place for
+If no majority responds, a holder keeps the lock as long as its lease surely exists. A waiter also keeps its place for
 that long, but not longer than its own `wait_s`. After that, the error is `lock_lost` or `lock_held`, and says why the
-store did not answer. A client that has no place in line yet gets an ordinary error within the client's timeout, and
-holds nothing. If its lease was granted all the same, the lease ends by itself.
+store did not respond. A client that has no place in line yet gets an ordinary error within the client's timeout, and
+holds nothing. If its lease was granted all the same, the lease expires.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ LOCK_TTL_S = 10.0
 LOCKS = b"_lock/"
 # How many of the keys before its own a waiter knows. If waiters give up one by one, it still knows the next one.
 _KNOWN_BEFORE = 8
-# The wait before a read is repeated that the store did not answer.
+# The wait before a read that got no response is retried.
 _AGAIN_S = 0.5
 
 _log = logging.getLogger("kvstore")
@@ -171,7 +171,7 @@ class Lock(AsyncBlock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Give the lock up, so that the next client gets it at once. If the store cannot be reached, it ends with its
+        """Release the lock, so that the next client gets it at once. If the store cannot be reached, it ends with its
         lease."""
         lease, self._lease = self._lease, None
         self.token = 0
@@ -179,7 +179,7 @@ class Lock(AsyncBlock):
         try:
             await lease.__aexit__(kind, error, trace)
         except KvError as failed:
-            text = "lock %r could not be given up now; it ends with its lease, within %g s: %s"
+            text = "lock %r was not released; it expires with its lease, within %g s: %s"
             _log.warning(text, self._name, lease.ttl_s, failed)
 
     def _lost(self) -> None:
@@ -221,7 +221,7 @@ class Lock(AsyncBlock):
         `Unavailable` (`lock_lost`, `lock_held`).
         """
         looks = [Range(self.key), self._queue(1), *(Range(key, keys_only=True) for key in known)]
-        seen = await patience.answer(lambda timeout_s: self._client.txn(success=looks, timeout=timeout_s))
+        seen = await patience.read(lambda timeout_s: self._client.txn(success=looks, timeout=timeout_s))
         mine, first, *others = (result.records for result in seen.ranges)
         if not mine or not first:
             raise _lost_in_line()
@@ -233,7 +233,7 @@ class Lock(AsyncBlock):
 
 class _Patience:
     """Limits a wait: it ends when the waiter's lease is not sure any more, or when `wait_s` is over. Until then, reads
-    that the store does not answer are repeated."""
+    that get no response are retried."""
 
     def __init__(self, lease: Lease | None = None, wait_s: float | None = None) -> None:
         """`lease` is None for an observer, who has none. `wait_s` None means: without a limit."""
@@ -241,23 +241,23 @@ class _Patience:
         self._lease = lease
         self._wait_s = wait_s
         self._until = math.inf if wait_s is None else self._loop.time() + wait_s
-        self._trouble = ""  # why the store did not answer the last read; empty if it did
+        self._trouble = ""  # why the store did not respond to the last read; empty if it did
 
-    async def answer(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
+    async def read(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
         """Return the response to `ask(timeout_s)`, which must be a read. Raises `Unavailable` (`lock_lost`,
         `lock_held`)."""
         while True:
             left_s = self._left_s()
             try:
-                answer = await ask(left_s)
+                response = await ask(left_s)
             except Unavailable as error:
                 if error.code == "closed":
                     raise
-                self._trouble = f" (the store does not answer: {error})"
+                self._trouble = f" (the store does not respond: {error})"
                 await asyncio.sleep(_AGAIN_S)
             else:
                 self._trouble = ""
-                return answer
+                return response
 
     async def change(self, watch: Watch) -> None:
         """Wait until a watch shows a change, and close it. This may return early, because the caller then reads anyway.
@@ -272,8 +272,8 @@ class _Patience:
                 except TimeoutError:
                     continue  # a keep-alive may have given the lease more time
                 except KvError as error:
-                    # No node serves the watch now, or the history that it needs is forgotten. The caller then reads.
-                    # Other errors are real.
+                    # No node serves the watch now, or the revisions that it needs were compacted. The caller then
+                    # reads. Other errors are real.
                     if error.code not in ("timeout", "revision_compacted"):
                         raise
                     return
@@ -294,7 +294,7 @@ class _Patience:
 
 
 def _lost_in_line(trouble: str = "") -> Unavailable:
-    return Unavailable(f"the lease of this client ended while it waited for the lock{trouble}", code="lock_lost")
+    return Unavailable(f"the lease of this client expired while it waited for the lock{trouble}", code="lock_lost")
 
 
 class Election:
@@ -332,12 +332,12 @@ class Election:
         """Iterate over the leaders: the current one, and each new one. `None` means that nobody leads.
 
         Each leader did lead at some time, and they come in this order. A leader that led only for a moment may be left
-        out. If no majority answers, the iterator waits. So the last leader that it returned may not lead any more.
+        out. If no majority responds, the iterator waits. So the last leader that it returned may not lead any more.
         """
         patience = _Patience()
         known: int | None = None
         while True:
-            found = await patience.answer(self._look)
+            found = await patience.read(self._look)
             leader = _first(found)
             current = leader.create_revision if leader is not None else 0
             if current != known:

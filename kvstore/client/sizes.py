@@ -1,7 +1,7 @@
 """Finds out which prefixes take the space of a store, in pages of bounded cost (`state/sizes.py`).
 
-If a page ends inside a group, the rest of this group waits for its turn, and the search goes on behind it. So one huge
-group cannot hide the groups after it, and small groups are counted to their end.
+If a page ends inside a group, the rest of this group is put off (round robin), and the search continues behind it. So
+one huge group cannot hide the groups after it, and small groups are counted to their end.
 """
 
 from __future__ import annotations

@@ -340,7 +340,7 @@ def _noting(method: Callable[Concatenate[Part, P], T]) -> Callable[Concatenate[_
 
 
 class SyncClient:
-    """The calls of a store, for programs without asyncio. `kvstore.connect_sync` and `kvstore.open_embedded_sync`
+    """The blocking client of a store. `kvstore.connect_sync` and `kvstore.open_embedded_sync`
     return one.
 
         kv = kvstore.connect_sync("127.0.0.1:7421")
@@ -448,7 +448,7 @@ class SyncClient:
         return SyncCollection(self, Layout(name, kind))
 
     def transaction(self, *, timeout: float | None = None) -> SyncTransaction:
-        """Return one attempt at a transaction that reads first and then writes.
+        """Return an optimistic, strictly serializable transaction. Unlike `run_transaction`, it is not retried.
 
             with kv.transaction() as txn:
                 cart = txn.get(b"cart/1")
@@ -468,7 +468,7 @@ class SyncClient:
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> T:
-        """Run `body(txn)` as a transaction, and return its result. If another client was faster, run it again.
+        """Run `body(txn)` as a transaction, and return its result. Retry it after a conflict.
 
         `body` is an ordinary function, and runs in the calling thread. `Client.run_transaction` says more.
         """
@@ -476,8 +476,8 @@ class SyncClient:
         check_not_in_function(thread.client)
         tries = Attempts(thread.client, attempts, timeout)
 
-        async def end_turn() -> None:
-            tries.end_turn()
+        async def release_intent() -> None:
+            tries.release_intent()
 
         try:
             while True:
@@ -494,10 +494,10 @@ class SyncClient:
                     if not txn.conflicted:
                         raise
                     refusal = error
-                thread.run(functools.partial(tries.wait_for_turn, refusal))
+                thread.run(functools.partial(tries.wait_for_retry, refusal))
         finally:
-            if tries.has_turn:
-                _leave(thread, end_turn)
+            if tries.has_intent:
+                _leave(thread, release_intent)
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> Held[Lease]:
         """Return a lease for a `with` block. Records under it are deleted when the block ends, or if this process dies.
@@ -676,7 +676,7 @@ class SyncWatch(_Part[Watch]):
         return self._part.fingerprint
 
     def close(self) -> None:
-        """End the watch. May be called twice. A loop over it ends, also in another thread."""
+        """Close the watch. May be called twice. A loop over it ends, also in another thread."""
         _leave(self._thread, self._part.close)
 
 
@@ -741,7 +741,7 @@ class SyncTypedQueue(Generic[T]):
         return self._layout.new_job(value, delay_s)[1]
 
     def within(self, txn: SyncTransaction) -> QueueInTransaction[T]:
-        """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
+        """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
         return QueueInTransaction(self._layout, txn)
 
     def work(
@@ -795,12 +795,12 @@ class SyncTypedQueue(Generic[T]):
         return thread.run(queue.counts)
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
-        """Yield the jobs that have failed for good. See `TypedQueue.dead_letters`."""
+        """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
         thread, queue = self._here()
         yield from _each(thread, queue.dead_letters())
 
     def retry(self, id: str) -> bool:
-        """Give a dead letter back to the workers. See `TypedQueue.retry`."""
+        """Requeue a dead letter. See `TypedQueue.retry`."""
         thread, queue = self._here()
         return thread.run(lambda: queue.retry(id))
 
@@ -903,7 +903,7 @@ class SyncCollectionWatch(Generic[T]):
         return self._watch.fingerprint
 
     def close(self) -> None:
-        """End the watch. May be called twice."""
+        """Close the watch. May be called twice."""
         self._watch.close()
 
 

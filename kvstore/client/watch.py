@@ -7,7 +7,7 @@ revision that was interrupted is asked for again. The stream also shows the last
 never continues in another history.
 
 The node sends at most a window of bytes ahead of the reader. So a program that stops reading costs itself that much
-memory, and costs the cluster nothing. If it goes on only after the history that it needs was compacted, it gets
+memory, and costs the cluster nothing. If it resumes only after the revisions that it needs were compacted, it gets
 `Refused` (`revision_compacted`).
 
 A revision may be larger than the window, up to `REVISION_BYTES_MAX`. The stream collects it after everything before it
@@ -85,7 +85,7 @@ class Stream:
         self._link: Link | None = None
         self._frame_id = 0
         self._attempts = 0  # since a node last served the watch
-        self._parked = False
+        self._is_waiting = False
         self._is_full = False
         self._is_served = False  # by the node that was asked last
         self._last_error = ""
@@ -164,8 +164,8 @@ class Stream:
         link = self._pool.choose(Route.REPLICA)
         channel = link.channel if link is not None else None
         if link is None or channel is None:
-            self._parked = True
-            self._pool.park(self)
+            self._is_waiting = True
+            self._pool.add_waiter(self)
             return
         self._link = link
         self._frame_id = self._pool.next_id()
@@ -221,11 +221,11 @@ class Stream:
 
     def wake(self) -> None:
         """A node may be connected now."""
-        self._parked = False
+        self._is_waiting = False
         self.begin()
 
     def refuse(self, error: KvError) -> None:
-        self._parked = False
+        self._is_waiting = False
         self._end(error_for(error.code, error.message))
 
     def _again(self) -> None:
@@ -245,7 +245,7 @@ class Stream:
         if link is not None and link.channel is not None:
             link.channel.forget(self._frame_id)
             link.channel.tell(WatchCancel(self._frame_id))
-        reason = self._last_error or self._pool.why_parked(Route.REPLICA).text
+        reason = self._last_error or self._pool.why_waiting(Route.REPLICA).text
         text = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
         self._end(Unavailable(text, code="timeout"))
 
@@ -255,9 +255,9 @@ class Stream:
         self.error = error
         self._retry.stop()
         self._give_up.stop()
-        if self._parked:
-            self._parked = False
-            self._pool.unpark(self)
+        if self._is_waiting:
+            self._is_waiting = False
+            self._pool.remove_waiter(self)
         self._link = None
         self._drop_partial()
         self._ended(self)
@@ -355,10 +355,10 @@ class Stream:
         assert link is not None
         self._end(
             InternalError(
-                f"{link.address} answered a watch with {what}; it may run a version that this client does not know"
+                f"{link.address} responded to a watch with {what}; it may run a version that this client does not know"
             )
         )
-        link.close("the node sent an unexpected answer to a watch")
+        link.close("the node sent an unexpected response to a watch")
 
 
 def _too_large(revision: int) -> Refused:
@@ -405,7 +405,7 @@ class Watch(AsyncBlock):
             raise stream.error
 
     async def close(self) -> None:
-        """End the watch. May be called twice. A loop over it ends, also in another task, and gets no more events."""
+        """Close the watch. May be called twice. A loop over it ends, also in another task, and gets no more events."""
         self._is_closed = True
         self._stream.close(Unavailable("this watch was closed", code="closed"))
 

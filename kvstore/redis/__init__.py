@@ -1,8 +1,9 @@
 """Everything about Redis: its data types and commands on the records of this store, and the gateway for its clients.
 
 `gateway/` speaks Redis's protocol. `node/` runs commands inside the nodes, and is all that the store sees of this
-package. `importer/` copies a Redis server. The rest is pure: the same command, records and time give the same response
-and the same changes. So a replica runs commands inside `apply`, and a gateway runs scripts with the same code.
+package. `importer/` copies a Redis server. `internal/` has the commands that only a gateway sends. The rest is pure:
+the same command, records and time give the same reply and the same changes. So a replica runs commands inside `apply`,
+and a gateway runs scripts with the same code.
 
 One request runs through these modules:
 
@@ -34,7 +35,8 @@ A request names a `root`, by default `redis/`. Below it:
 1. Each command that changes a key also changes its own record, even if only a member is different. So one revision
    tells whether a key has changed. WATCH and scripts need this.
 2. A command raises `CommandError` before its first change. So a command that fails changes nothing.
-3. Nothing depends on chance, except on `Shared.random`, which gives the same numbers on all replicas.
+3. Commands are deterministic. The only source of randomness is `Shared.random`, which gives the same numbers on all
+   replicas.
 4. All work counts (`kvstore/work.py`). A loop counts by itself if it uses keys, members, records or arguments. Any
    other loop takes its items from `view.work.each`. `make verify NAME=costs` finds those that do not.
 5. A new command, or a change of what one does, needs a new version of the cluster (`kvstore/protocol/versions.py`).

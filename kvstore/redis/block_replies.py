@@ -1,4 +1,4 @@
-"""The responses to a block of commands that did not run. A reply of Redis never begins with a letter."""
+"""The store's replies to a block of commands that did not run. Unlike Redis's replies, they begin with a letter."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ CHANGED = b"changed"
 """A watched key has changed."""
 
 AGAIN = b"again"
-"""The other blocks of the request had too much to do. Send this one again."""
+"""The other blocks of the request had too much to do. Retry this one."""
 
 TOO_LARGE = b"too large"
 """The replies do not fit into a result. Nothing was changed. Ask for less at a time."""
@@ -19,10 +19,10 @@ REFUSED = b"refused "
 """The store refused the whole block. The text of the error follows."""
 
 STATISTICS = ((b"_STATISTICS",),)
-"""The commands of a read with which a gateway asks for statistics. The response is a list in Redis's protocol: the
+"""The commands of a read with which a gateway asks for statistics. The reply is a list in Redis's protocol: the
 bytes of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a
 time to live. A database is left out, and the bytes are null, unless the client may read all that they count."""
 
 DEFERRED = b"deferred "
-"""The block writes a key for which another client has a turn. The key of its record follows. Send the block again, in a
-request that may wait."""
+"""The block writes a key on which another client holds a write intent. The key of its record follows. Retry the block
+in a request that may wait."""

@@ -1,4 +1,4 @@
-"""Turns what a command returns into the bytes of Redis's protocol. Clients choose its version: RESP2 or RESP3.
+"""Encodes what a command returns in Redis's protocol. Clients choose its version: RESP2 or RESP3.
 
 | a command returns | with RESP3, the client gets | with RESP2 |
 |---|---|---|
@@ -9,9 +9,9 @@
 | `None` | null | a null string |
 | `NO_LIST` | null | a null array |
 | a list or tuple | an array | the same |
-| a `dict` | a map | an array of names and values by turns |
+| a `dict` | a map | an array of alternating names and values |
 | `Named` | a map | an array of pairs |
-| `Pairs` | an array of pairs | an array of names and values by turns |
+| `Pairs` | an array of pairs | an array of alternating names and values |
 | `Members` | a set | an array |
 | `CommandError` | an error | the same |
 | `bool` | a boolean | 1 or 0 |
@@ -36,7 +36,7 @@ class NoList:
 
 
 class Members(list[bytes]):
-    """The members of a set. They have an order, because all replicas must give the same response."""
+    """The members of a set. They have an order, because all replicas must give the same reply."""
 
 
 class Pairs(list[Any]):

@@ -116,7 +116,7 @@ def test_an_order_whose_response_was_lost_is_sent_again(tmp_path: Path, monkeypa
 
         def lost(**arguments: list[kvstore.Operation]) -> None:
             txn(**arguments)  # type: ignore[arg-type]
-            raise kvstore.OutcomeUnknown("no answer in time")
+            raise kvstore.OutcomeUnknown("no response in time")
 
         with monkeypatch.context() as patched:
             patched.setattr(kv, "txn", lost)

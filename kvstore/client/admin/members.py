@@ -1,4 +1,4 @@
-"""Asks single members of a cluster for their status, and checks that the right node answers."""
+"""Asks single members of a cluster for their status, and checks that the right node responds."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member, NodeStatus
 
-# Any key will do: what counts is that a majority answers.
+# Any key will do: what counts is that a majority responds.
 _PROBED_KEY = b"health"
 
 
 async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
-    """Raise `KvError` unless a majority answers. This needs no right."""
+    """Raise `KvError` unless a majority responds. This needs no right."""
     try:
         await client.get(_PROBED_KEY, timeout=timeout)
     except Refused as refused:
@@ -33,8 +33,8 @@ async def newest_status(client: Client, *, leader_timeout: float | None = None) 
 async def member_status(
     client: Client, member: Member, *, digest: bool = False, timeout: float | None = None
 ) -> NodeStatus:
-    """Return a member's status. Raises `Refused` (`wrong_node`) if another node answers at the member's address, and
-    any other `KvError` if no node answers."""
+    """Return a member's status. Raises `Refused` (`wrong_node`) if another node responds at the member's address, and
+    any other `KvError` if no node responds."""
     if not member.client_address:
         raise Unavailable(f"{member.name} has not told the cluster an address for clients")
     try:
@@ -43,13 +43,13 @@ async def member_status(
         raise Refused(f"{member.name} cannot be asked: {error}") from None
     if status.name != member.name:
         raise Refused(
-            f"another node, {status.name}, answers at {member.client_address}, the address that the cluster has for "
+            f"another node, {status.name}, responds at {member.client_address}, the address that the cluster has for "
             f"{member.name}",
             code="wrong_node",
         )
     if member.node_id and status.node_id and status.node_id != member.node_id:
         raise Refused(
-            f"{member.name} answers with node id {status.node_id}, but the cluster knows it as {member.node_id}: its "
+            f"{member.name} responds with node id {status.node_id}, but the cluster knows it as {member.node_id}: its "
             "data directory was lost or swapped",
             code="wrong_node",
         )

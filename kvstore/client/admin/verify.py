@@ -22,8 +22,8 @@ Status = Literal["same", "differs", "unreachable", "another node", "no client ad
 class ReplicaDigest(Struct, frozen=True):
     """The records of one replica at a revision, compared with those of most others.
 
-    `differs_since` is the first revision at which they differ, as far as the history goes back. It is 0 if that is not
-    known. `error` says why the node could not be asked.
+    `differs_since` is the first revision at which they differ, among those that are not compacted. It is 0 if that is
+    not known. `error` says why the node could not be asked.
     """
 
     member: Member
@@ -142,10 +142,10 @@ async def _pages(
 async def _differs_since(
     client: Client, own: tuple[Member, _Pages], others: tuple[list[Member], _Pages], revision: int
 ) -> int | KvError:
-    """Return the first revision at which this replica differs from the others, as far as the history goes back.
+    """Return the first revision at which this replica differs from the others, among those that are not compacted.
 
     It compares only the first page that differs now. All replicas in `others` hold the same records. Returns 0 if none
-    of them answers any more, and the error if this replica does not answer.
+    of them responds any more, and the error if this replica does not respond.
     """
     member, good = own[0], list(others[0])
     # Where records differ, the pages may end at different keys. Then all later pages differ as well, so only the first
@@ -174,7 +174,7 @@ async def _differs_since(
         except KvError as error:
             if error.code != "revision_compacted":
                 return error if good else 0
-            later = True  # nothing is known about forgotten revisions
+            later = True  # nothing is known about compacted revisions
         if later:
             low = middle + 1
         else:

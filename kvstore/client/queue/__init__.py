@@ -1,22 +1,24 @@
 """A durable queue: work that stays in the store until it is done.
 
-    emails = kvstore.Queue(b"mails/")
-    await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), mails.put("welcome", "1")])
+    emails = kvstore.Queue(b"emails/")
+    await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), emails.put("welcome", "1")])
 
     async def welcome(run: kvstore.JobRun) -> None:
-        await send_mail(run.job.subject)
+        await send_email(run.job.subject)
         await run.finish(success=[kvstore.Put(b"welcomed/1", b"")])
 
     await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
 
 - A job is written in the transaction of its cause. So it exists if and only if its cause does.
-- A job ends in the transaction of its effect. So this effect happens once, whichever process dies.
-- A handler may be called again for the same job, also with the same `attempt`: its worker may have died. A worker that
-  has lost its lease may even still be running. So calls to other systems must be safe to repeat.
+- A job is deleted in the transaction of its effect. So this effect happens exactly once, whichever process dies.
+- Delivery is at least once. A handler may be called again for the same job, also with the same `attempt`: its worker
+  may have died. A worker that has lost its lease may even still be running. So calls to other systems must be
+  idempotent.
 - Among workers that have their lease, jobs with the same kind and subject never run at the same time. No order of jobs
   is promised.
 - Give different work different subjects. A job replaces one with the same kind, subject and due time, also when it is
-  retried. Only one job with the same kind and subject stays parked, until another one finishes.
+  retried. A job that fails permanently becomes a *dead letter* (`ParkedJob`). There is at most one for each kind and
+  subject, and it is deleted when another such job finishes.
 - A failed job stays in its partition, so all workers of a queue need the same handlers and settings. Stop a worker that
   cannot reach the systems that its handlers call: the others then take over its partitions.
 
@@ -26,7 +28,7 @@
 | `threads.py` | the threads for the handlers of a blocking client |
 | `store.py` | the calls of the client that a queue uses |
 | `jobs.py` | the records and their keys |
-| `attempts.py` | the ways in which an attempt ends: finished, retried, parked |
+| `attempts.py` | the ways in which an attempt ends: success, retry, dead letter |
 | `worker.py` | how a worker calls its handlers, and how it stops |
 | `sharing.py` | how workers share the partitions |
 | `dispatch.py` | how a worker learns of the jobs of its partitions |

@@ -24,7 +24,7 @@ INTERRUPTED: Final = "interrupted"
 CONFLICTS: Final = ("conflict", "revision_compacted")  # the codes of a transaction that others have overtaken
 # An attempt fails after this many conflicts. That is as often as `run_transaction` tries by default.
 _CONFLICTS_MAX: Final = 32
-# A slow handler gets fewer, because it calls other systems each time, and other writers wait during its turns.
+# A slow handler gets fewer, because it calls other systems each time, and other writers wait for its write intents.
 _SLOW_CONFLICTS_MAX: Final = 3
 _SLOW_S: Final = 1.0  # all calls of the handler together
 DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
@@ -41,7 +41,7 @@ class Ending(StrEnum):
 
 
 class Again(Exception):
-    """Raised by a handler: try the job again, after `after_s` or the usual pause. `code` is stable and says why.
+    """Raised by a handler: retry the job, after `after_s` or the usual backoff. `code` is stable and says why.
 
     Raises `TypeError` if `code` is not text, and `ValueError` unless `after_s` is at most 100 years.
     """
@@ -55,7 +55,7 @@ class Again(Exception):
 
 
 class Park(Exception):
-    """Raised by a handler: no further attempt will help, so a person has to look at the job.
+    """Raised by a handler: no retry will help, so the job becomes a dead letter.
 
     Raises `TypeError` if `code` or `detail` is not text.
     """
@@ -92,27 +92,27 @@ class Results:
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
         """Wait for room, and then call `Client.txn`."""
-        operations, turn = 1 + len(success), None
+        operations, ready = 1 + len(success), None
         if self._free > 0:
             self._free -= operations
         else:
-            turn = asyncio.get_running_loop().create_future()
-            self._waiting.append((operations, turn))
+            ready = asyncio.get_running_loop().create_future()
+            self._waiting.append((operations, ready))
         try:
-            if turn is not None:
-                await turn
+            if ready is not None:
+                await ready
             return await self._store.txn(compare, success)
         finally:
-            if turn is None or not turn.cancelled():
+            if ready is None or not ready.cancelled():
                 self._release(operations)
 
     def _release(self, operations: int) -> None:
         self._free += operations
         while self._waiting and self._free > 0:
-            wanted, turn = self._waiting.popleft()
-            if not turn.cancelled():
+            wanted, ready = self._waiting.popleft()
+            if not ready.cancelled():
                 self._free -= wanted
-                turn.set_result(None)
+                ready.set_result(None)
 
 
 class JobRun:
@@ -146,8 +146,8 @@ class JobRun:
         self.job: Job = job
 
     async def finish(self, compare: Sequence[Compare] = (), success: Sequence[Operation] = ()) -> bool:
-        """End the job, and write `success` in the same transaction. A parked job with the same kind and subject ends as
-        well.
+        """Delete the job, and write `success` in the same transaction. A dead letter with the same kind and subject is
+        deleted as well.
 
         Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. The 32nd time,
         this raises `Conflict`, which fails the attempt. Also raises `JobLost`, and the errors of `Client.txn`.

@@ -3,7 +3,7 @@
 | key | holds |
 |---|---|
 | `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: it may begin at that time |
-| `parked/{kind}/{subject}` | `ParkedJob`: it has failed for good, and needs a person |
+| `parked/{kind}/{subject}` | `ParkedJob`: a dead letter, which has failed permanently |
 | `begun/{partition}` | the number of its owners since the last release. Above 1, an owner may have crashed |
 | `begun/{partition}/{hash of a job's key}` | a mark: a worker has begun this job after a crash (`suspects.py`) |
 | `worker/member/{lease}` | nothing, or `away` if this worker wants no share. The record is under its lease |
@@ -52,7 +52,7 @@ _NO_VALUE: Final = msgspec.Raw(b"null")
 
 
 class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """A piece of work. Times are in milliseconds since 1970.
+    """A unit of work. Times are in milliseconds since 1970.
 
     - `kind` chooses the handler. `subject` says what the job is about. `arguments` are for the handler.
     - `attempt` counts the attempts that have failed, and `code` says why the last one did.
@@ -79,8 +79,8 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class ParkedJob(Struct, frozen=True, tag_field="v", tag=1):
-    """A job that needs a person: a dead letter. `code` and `detail` say why. If the job could not be read, `unread` has
-    its bytes, and `job` has only the fields that its key told."""
+    """A dead letter: a job that has failed permanently. `code` and `detail` say why. If the job could not be read,
+    `unread` has its bytes, and `job` has only the fields that its key told."""
 
     job: Job
     code: str
@@ -109,14 +109,14 @@ class Queue:
     Most programs use `Client.queue`, which is built on this class. Use this one for several kinds of jobs in one queue,
     or for jobs that have names and can be cancelled.
 
-        emails = kvstore.Queue(b"mails/")
-        await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), mails.put("welcome", "1")])
+        emails = kvstore.Queue(b"emails/")
+        await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), emails.put("welcome", "1")])
 
     - `partitions`: at most this many workers share the jobs. All programs must use the same number. Change it only
       while the queue is empty.
-    - `attempts_max`: a job is parked when this many attempts have failed.
-    - `pause_min_s`, `pause_max_s`: the pause after a failed attempt doubles from the first to the second.
-    - `parked`: another prefix for the parked jobs. Queues with different kinds of jobs can share one.
+    - `attempts_max`: a job becomes a dead letter when this many attempts have failed.
+    - `pause_min_s`, `pause_max_s`: the bounds of the exponential backoff between attempts.
+    - `parked`: another prefix for the dead letters. Queues with different kinds of jobs can share one.
     - `clock_ms`: returns the time in milliseconds since 1970.
 
     Raises `ValueError` unless there are 1 to 100 partitions and at least one attempt, or if a pause is negative.
@@ -193,7 +193,7 @@ class Queue:
         return moved, [unchanged(record.key, record.mod_revision)], writes
 
     def unpark(self, record: Record) -> tuple[ParkedJob, list[Compare], list[Operation]] | None:
-        """Return the parked job of a record, and the comparisons and writes that give it back to the workers as if it
+        """Return the dead letter of a record, and the comparisons and writes that give it back to the workers as if it
         were new. Return None if this version cannot read the record."""
         parked = self.read_parked(record)
         job = parked.job
@@ -219,7 +219,7 @@ class Queue:
         return b"%b%016d/%b/%b" % (self._partition_of(about), due_ms, kind.encode(), about)
 
     def parked_key(self, kind: str, subject: str) -> bytes:
-        """Return the key that a job has while it is parked."""
+        """Return the key that a job has as a dead letter."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
 
     def begun_key(self, partition: int) -> bytes:
@@ -240,7 +240,7 @@ class Queue:
         return job if self.key(job.kind, job.subject, job.due_ms) == record.key else None
 
     def read_parked(self, record: Record) -> ParkedJob:
-        """Return the parked job of a record. If this version cannot read the record, the code is `unreadable`."""
+        """Return the dead letter of a record. If this version cannot read the record, the code is `unreadable`."""
         try:
             return _decode_parked(record.value)
         except _NOT_READABLE:

@@ -1,13 +1,13 @@
 """How the workers of a queue share its partitions.
 
 Each worker has one lease. Under it are a record that makes it a member, and one for each partition that it owns. The
-revision of the latter is its fencing token. All workers watch these records. A worker with less than its share takes
-free partitions. So no job needs a claim of its own, and no two workers ask for the same job.
+revision of the latter is its fencing token. All workers watch these records. A worker with less than its fair share
+takes free partitions. So no job needs a claim of its own, and no two workers ask for the same job.
 
 A worker with more than its share releases partitions, but only those in which no job runs (`Dispatcher.shed`).
 
-A member is *away* while it stops, while it cannot work, and while a suspect runs alone for long. Its share is then 0.
-If it cannot even release its partitions, it ends its lease.
+A member is *unavailable* while it stops, while it cannot work, and while a suspect runs alone for long. Its share is
+then 0. If it cannot even release its partitions, it revokes its lease.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Member:
         await self._tell(b"" if self.unable_since_ms is None else _AWAY)
 
     async def _tell(self, value: bytes) -> None:
-        self._value = b"unknown"  # until the store answers
+        self._value = b"unknown"  # until the store responds
         await self._store.put(b"%bmember/%d" % (self._queue.workers_prefix, self._lease), value, lease=self._lease)
         self._value = value
 

@@ -32,7 +32,7 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.model import TXN_OPERATIONS_MAX, Compare, Delete, Operation, Put, prefix_end
 
 MANY, FEW, ALONE = b"many", b"few", b"alone"
-POLL_S: Final = 0.02  # while a suspect or a hand-over waits for running jobs. It only looks at memory
+POLL_S: Final = 0.02  # while a suspect or the release of a partition waits for running jobs. It only looks at memory
 # A busy worker leaves a thousand suspects. One after the other, they would keep it from other work for many minutes.
 _FEW_MAX: Final = 32
 _PATIENCE_MIN_S: Final = 1.0  # longer than a usual call to another system
@@ -107,7 +107,7 @@ class _Process:
 
     def _forked(self) -> None:
         self.running: dict[JobRun, float] = {}  # when each attempt began
-        self.turn = threading.Lock()  # held by the suspect that runs alone, or is the next to do so
+        self.alone_lock = threading.Lock()  # held by the suspect that runs alone, or is the next to do so
         self.is_open = True  # attempts may begin
         self.alone_since: float | None = None
 
@@ -171,8 +171,8 @@ class Gate:
 
     @asynccontextmanager
     async def _alone(self) -> AsyncIterator[None]:
-        turn = _process.turn
-        while not turn.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
+        lock = _process.alone_lock
+        while not lock.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
             await asyncio.sleep(POLL_S)
         try:
             since, _process.is_open = self._time(), False
@@ -186,4 +186,4 @@ class Gate:
             yield
         finally:
             _process.is_open, _process.alone_since = True, None
-            turn.release()
+            lock.release()

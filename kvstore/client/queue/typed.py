@@ -22,7 +22,7 @@ import msgspec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
+from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
 from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.values import Values
@@ -55,7 +55,7 @@ class TypedJob(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter(Generic[T]):
-    """A job that has failed for good. `code` and `detail` say why, and `failed_ms` when, in milliseconds since 1970.
+    """A job that has failed permanently. `code` and `detail` say why, and `failed_ms` when, in milliseconds since 1970.
 
     `json` is the value as it is stored. If that does not fit the type of the queue, `value` is None.
     """
@@ -84,7 +84,7 @@ class Writes(Protocol):
 
 
 def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
-    """Return the prefix of a queue with a name: `_queue/mails/`, or `_queue/("mails", 7)/`.
+    """Return the prefix of a queue with a name: `_queue/emails/`, or `_queue/("emails", 7)/`.
 
     `/` and `%` in a name become `%2F` and `%25`, and a `(` at the start of a text becomes `%28`. So no prefix is the
     beginning of another one. Raises `ValueError` or `TypeError` if the name is not a key.
@@ -151,14 +151,14 @@ class QueueLayout(Generic[T]):
 class TypedQueue(Generic[T]):
     """A durable queue whose jobs are values of one type. `Client.queue` returns one.
 
-        emails = kv.queue("mails", Email)
-        await mails.put(Email("ada@example.com"))
+        emails = kv.queue("emails", Email)
+        await emails.put(Email("ada@example.com"))
 
         async def send(txn, job):
-            await send_mail(job.value, idempotency_key=job.id)
-            txn.add("mails sent", 1)
+            await send_email(job.value, idempotency_key=job.id)
+            txn.add("emails sent", 1)
 
-        await mails.work(send)
+        await emails.work(send)
 
     A job that is put in a transaction exists if and only if that transaction commits. No order of jobs is promised.
     """
@@ -188,14 +188,14 @@ class TypedQueue(Generic[T]):
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
         """Return the operation that adds a job, for `txn`. The arguments and errors are those of `put`.
 
-            await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Email("ada@example.com"))])
+            await kv.txn(success=[kvstore.Put("user/1", "Ada"), emails.put_op(Email("ada@example.com"))])
 
         Each operation has an id of its own, so call this once for each job.
         """
         return self._layout.new_job(value, delay_s)[1]
 
     def within(self, txn: Writes) -> QueueInTransaction[T]:
-        """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
+        """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
         return QueueInTransaction(self._layout, txn)
 
     # --- doing jobs ---------------------------------------------------------------------------------------------------
@@ -211,13 +211,13 @@ class TypedQueue(Generic[T]):
         """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is unavailable, wait for
         it.
 
-        The handler is the body of a transaction, as in `run_transaction`. Its commit also ends the job. So what the
-        handler writes with `txn` happens exactly once. Anything else that it does may happen again: after a conflict,
-        or if a worker dies.
+        The handler is the body of a transaction, as in `run_transaction`. Its commit also deletes the job. So what the
+        handler writes with `txn` happens exactly once. Other side effects must be idempotent, because they may happen
+        again: after a conflict, or if a worker dies.
 
-        If the handler raises an exception, nothing is written, and the job is tried again after a pause. After the last
-        attempt it becomes a dead letter. Raise `Again` to choose the pause, and `Park` to make a dead letter at once.
-        A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
+        If the handler raises an exception, nothing is written, and the job is retried with exponential backoff. After
+        the last attempt it becomes a dead letter. Raise `Again` to choose the delay, and `Park` to make a dead letter
+        at once. A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
 
         Repeated conflicts count as a failed attempt, with the code `conflict`. Jobs that were running at a crash then
         run alone. A crash while a job runs alone counts as a failed attempt, with the code `interrupted`. So only a job
@@ -262,7 +262,7 @@ class TypedQueue(Generic[T]):
         def warn(error: KvError) -> None:
             worker.log(logging.WARNING, "cannot look for jobs of version 1.0.0 now", why=str(error))
 
-        moving = asyncio.create_task(keep_moving(store, old, queue.prefix, warn))
+        moving = asyncio.create_task(move_with_retries(store, old, queue.prefix, warn))
         try:
             await worker.run()
         finally:
@@ -285,7 +285,7 @@ class TypedQueue(Generic[T]):
         return JobCounts(due, jobs.count - due, dead.count)
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
-        """Yield the jobs that have failed for good, in the order of their ids. They stay until `retry` or `drop`."""
+        """Yield the jobs that have failed permanently, in the order of their ids. They stay until `retry` or `drop`."""
         await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             parked = self._queue.read_parked(record)
@@ -297,7 +297,7 @@ class TypedQueue(Generic[T]):
             yield DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
 
     async def retry(self, id: str) -> bool:
-        """Give a dead letter back to the workers, with all its attempts. Return False if there is none with this id,
+        """Requeue a dead letter, with all its attempts. Return False if there is none with this id,
         or if its record is damaged."""
         await self._upgrade()
         record = await self._store.get(self._parked_key(id))

@@ -8,8 +8,8 @@ again.
 **Failures.** A handler raises `Again` to be called later, or `Park` if no attempt will help. Any other exception counts
 as `Again`, and so do repeated conflicts. An outage of the store does not count as a failed attempt.
 
-**Unreadable jobs.** A newer version may have written a job, or it is damaged. Its bytes are parked unchanged, and
-`Queue.unpark` restores them.
+**Unreadable jobs.** A newer version may have written a job, or it is damaged. Its bytes become a dead letter unchanged,
+and `Queue.unpark` restores them.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ LEASE_S: Final = 5.0
 AT_ONCE: Final = 1280
 # Running jobs get this long at a stop. Kubernetes kills a process 30 s after SIGTERM.
 STOP_S: Final = 25.0
-# Others may change what `also_parked` compares. This is how often parking is tried again at once. It is also the number
-# of further attempts before the job is parked alone.
+# Others may change what `also_parked` compares. This is how often a dead letter is retried at once. It is also the
+# number of further attempts before the dead letter is written without it.
 _PARKINGS_MAX: Final = 8
 _DETAIL_CHARS_MAX: Final = 2000  # for a list that people read; the log has the whole text
 
@@ -60,7 +60,7 @@ class Worker:
     """Does the jobs of a queue. Any number of workers may run, in any number of processes.
 
         async def welcome(run: kvstore.JobRun) -> None:
-            await send_mail(run.job.subject)
+            await send_email(run.job.subject)
             await run.finish()
 
         await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
@@ -72,8 +72,8 @@ class Worker:
     - `lease_s`: if this worker dies, its share of the jobs waits this long. A worker whose watches, reads or writes
       fail for this long gives its share to the others, until it can work again.
     - `stop_s`: when the worker is stopped, running jobs get this many seconds to end. See `run`.
-    - `also_parked`: gets a job that is being parked, and the code. It returns comparisons and writes for the same
-      transaction. If a comparison fails, it is called again.
+    - `also_parked`: gets a job that is becoming a dead letter, and the code. It returns comparisons and writes for the
+      same transaction. If a comparison fails, it is called again.
     - `chance`: for the pauses between attempts.
 
     For tracing, metrics and another log, override `attempt`, `on_lease_lost`, `describe` and `log`. Raises
@@ -180,7 +180,7 @@ class Worker:
         self.log(logging.WARNING, "worker lost its lease")
 
     def describe(self, error: BaseException) -> str:
-        """Return the words in which a parked job tells of the last exception of its handler."""
+        """Return the words in which a dead letter describes the last exception of its handler."""
         return repr(error)
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
@@ -256,7 +256,8 @@ class Worker:
             self._dispatcher.unwritten_since_ms = self._interrupted_since_ms
 
     async def attempt(self, run: JobRun) -> tuple[Ending, str]:
-        """Call the handler, and retry or park the job if that fails. Return the outcome, and the code of its reason.
+        """Call the handler, and if it fails, retry the job or make it a dead letter. Return the outcome, and the code
+        of its reason.
 
         Raises `JobLost`, and `KvError` if the store cannot take the outcome now.
         """
@@ -303,7 +304,7 @@ class Worker:
         return Ending.FINISHED, ""
 
     async def _again(self, run: JobRun, code: str, after_s: float | None = None, detail: str = "") -> Ending:
-        """Schedule the next attempt. If this was the last one, park the job."""
+        """Schedule the next attempt. If this was the last one, make the job a dead letter."""
         if run._is_cut_off:  # the handler has turned its cancellation into another error
             raise JobLost(f"{run.job.kind} {run.job.subject}")
         failed = run.job.attempt + 1
@@ -323,8 +324,8 @@ class Worker:
         return Ending.RETRIED
 
     async def _park(self, run: JobRun, code: str, detail: str) -> Ending:
-        """Leave the job to a person. If the writes of `also_parked` keep failing, that counts as a failed attempt.
-        After the last one, the job is parked alone."""
+        """Make the job a dead letter. If the writes of `also_parked` keep failing, that counts as a failed attempt.
+        After the last one, the dead letter is written without them."""
         job, queue = run.job, self._queue
         if job.once:
             self._log_job(logging.WARNING, "job dropped", job, code=code, detail=detail)
@@ -351,8 +352,8 @@ class Worker:
         return Ending.PARKED
 
     async def _with_parking(self, job: Job, code: str) -> tuple[list[Compare], list[Operation]]:
-        """Return the comparisons and writes of `also_parked`. If it fails, return none, so that the job is parked all
-        the same."""
+        """Return the comparisons and writes of `also_parked`. If it fails, return none, so that the dead letter is
+        still written."""
         if self._also_parked is None:
             return [], []
         try:

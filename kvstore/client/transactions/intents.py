@@ -1,11 +1,11 @@
-"""The attempts of one `run_transaction`, and the turns that it takes between them. Also the turns of scripts.
+"""Retries a transaction after a conflict, under a write intent. Gateways use write intents for their scripts too.
 
-The first attempt asks nobody. After a conflict, the client tells the leader what the failed commit read and wrote, and
-waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits.
-`server/writes/intents.py` has the rules, and what a turn cannot prevent.
+The first attempt is purely optimistic. After a conflict, the client sends the leader the keys that the failed commit
+read and wrote, and waits for a *write intent* on them. While it holds the intent, other writes of these keys wait, so
+the next attempt commits. `server/writes/intents.py` has the rules, and the conflicts that an intent cannot prevent.
 
-If a turn did not help, the client also waits for a random time. After an attempt that took longer than a turn may last,
-it does only that: a turn would hold up other writers in vain.
+If an attempt fails despite an intent, the client also backs off for a random time. If an attempt took longer than an
+intent may last, the client only backs off, because an intent would block other writers for nothing.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 
-# A turn may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
+# An intent may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
 HOLD_S_MIN = 0.5
-# The leader answers an `IntentBegin` when its time is over. The client waits this much longer for that answer.
+# The leader responds to an `IntentBegin` when its wait is over. The client waits this much longer for that response.
 _RESPONSE_S = 1.0
 # The bytes of the keys in each of the three lists of an `IntentBegin`. The last quarter is for their lengths.
 _LIST_BYTES_MAX = INTENT_BYTES_MAX // 4
@@ -72,7 +72,7 @@ class IntentCalls(Protocol):
     async def wait_for_others(self, attempt: int) -> None: ...
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
-    async def _respond(self, call: Call, request: object = None) -> object: ...
+    async def _result_of(self, call: Call, request: object = None) -> object: ...
     def _begin_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
     def _begin_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
     def _loop_state(self) -> LoopState: ...
@@ -80,10 +80,10 @@ class IntentCalls(Protocol):
 
 
 class Attempts:
-    """Call `begin` for each attempt, and `wait_for_turn` after each conflict. At the end, call `end_turn` if
-    `has_turn`. Only `begin` may be called outside the client's event loop."""
+    """Call `begin` for each attempt, and `wait_for_retry` after each conflict. At the end, call `release_intent` if
+    `has_intent`. Only `begin` may be called outside the client's event loop."""
 
-    __slots__ = ("_began", "_client", "_failed", "_left", "_made", "_timeout", "_took_s", "_turn", "_wait_s")
+    __slots__ = ("_began", "_client", "_failed", "_intent", "_left", "_made", "_timeout", "_took_s", "_wait_s")
 
     def __init__(self, client: IntentCalls, attempts: int, timeout: float | None) -> None:
         check_int("attempts", attempts)
@@ -96,12 +96,12 @@ class Attempts:
         self._began: float | None = None  # when this attempt first read
         self._took_s = 0.0
         self._failed: Txn | None = None  # the last commit whose conditions did not hold
-        self._turn: IntentBegin | None = None
+        self._intent: IntentBegin | None = None
 
     @property
-    def has_turn(self) -> bool:
-        """True while the leader may think that this transaction has a turn, or waits for one."""
-        return self._turn is not None
+    def has_intent(self) -> bool:
+        """True while the leader may think that this transaction holds an intent, or waits for one."""
+        return self._intent is not None
 
     def begin(self) -> Transaction:
         """Return the next attempt."""
@@ -110,12 +110,12 @@ class Attempts:
         self._began = None
         return Transaction(self._read, self._commit, self._timeout)
 
-    async def wait_for_turn(self, refusal: Refused) -> None:
+    async def wait_for_retry(self, refusal: Refused) -> None:
         """Return when the next attempt may begin. `refusal` is what the last one raised.
 
         Raises `Conflict` if no attempt or no time is left, and `Unavailable` if the leader cannot be reached.
         """
-        self.end_turn()
+        self.release_intent()
         if not self._left:
             if not isinstance(refusal, Conflict):
                 raise refusal
@@ -127,16 +127,16 @@ class Attempts:
             await self._client.wait_for_others(self._made)
         if is_too_slow:
             return
-        while self._failed is not None and not await self._take_turn(self._failed, until - loop.time()):
+        while self._failed is not None and not await self._acquire_intent(self._failed, until - loop.time()):
             if loop.time() >= until:
-                raise await self._gave_up(f"it got no turn within {self._client._timeout(self._timeout):g} s")
+                raise await self._gave_up(f"it got no write intent within {self._client._timeout(self._timeout):g} s")
         self._wait_s = until - loop.time()
 
-    def end_turn(self, commit: WriteCall | None = None) -> None:
-        """Tell the leader that the turn is over, and let `commit` go first. Does not wait for the response."""
-        turn, self._turn = self._turn, None
-        if turn is not None:
-            _end(self._client, turn, commit)
+    def release_intent(self, commit: WriteCall | None = None) -> None:
+        """Tell the leader to release the intent, and let `commit` go first. Does not wait for the response."""
+        intent, self._intent = self._intent, None
+        if intent is not None:
+            _end(self._client, intent, commit)
 
     def _read(self, request: Range, timeout: float | None) -> Awaitable[RangeResult]:
         if self._began is None:
@@ -147,25 +147,25 @@ class Attempts:
         client = self._client
         if self._began is not None:
             self._took_s = client._loop_state().loop.time() - self._began
-        if self._turn is None:
+        if self._intent is None:
             result = await client._transaction_commit(request, timeout)
         else:
             with client.around_request(request) if client.around_request else nullcontext():
                 call = client._begin_write(request, timeout)
-                self.end_turn(call)
-                result = cast(TxnResult, await client._respond(call, request))
+                self.release_intent(call)
+                result = cast(TxnResult, await client._result_of(call, request))
         if not result.succeeded:
             self._failed = request
         return result
 
-    async def _take_turn(self, failed: Txn, wait_s: float) -> bool:
-        """Wait for a turn. Returns False if the time is over, or if the leader has dropped the request."""
+    async def _acquire_intent(self, failed: Txn, wait_s: float) -> bool:
+        """Wait for an intent. Returns False if the time is over, or if the leader has dropped the request."""
         if wait_s <= 0:
             return False
         state = self._client._loop_state()
         ranges = {each.key: each.end for each in failed.compare if each.end is not None}
         starts = _first(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
-        self._turn = IntentBegin(
+        self._intent = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
             _first((each.key for each in failed.compare if each.end is None), INTENT_KEYS_MAX),
@@ -175,13 +175,13 @@ class Attempts:
             _hold_ms(self._took_s),
         )
         try:
-            response = await self._client._respond(_send(self._client, self._turn, wait_s + _RESPONSE_S))
+            response = await self._client._result_of(_send(self._client, self._intent, wait_s + _RESPONSE_S))
         except Refused:
-            self._turn = None
+            self._intent = None
             raise
         if not cast(DoneResult, response).count:
-            self._turn = None
-        return self.has_turn
+            self._intent = None
+        return self.has_intent
 
     async def _gave_up(self, why: str) -> Conflict:
         assert self._failed is not None
@@ -193,14 +193,14 @@ class Attempts:
 
 
 class WriteIntent:
-    """The turn of a gateway for some records, on which it runs scripts. Call `commit` or `end` in any case.
+    """A gateway's write intent on the records of its scripts. Call `commit` or `end` in any case.
 
-    A turn only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
+    An intent only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
     and its next request meets the same failure. `took_s` is how long the last attempt took.
     """
 
     def __init__(self, client: IntentCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
-        """`was_needed` is called after each turn during which others wanted to write its keys."""
+        """`was_needed` is called after each intent during which others wanted to write its keys."""
         self._was_needed = was_needed
         self._client = client
         self._chance = chance
@@ -209,9 +209,9 @@ class WriteIntent:
         """The records whose writes wait."""
 
     async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
-        """Wait for a turn to read and write the first keys, as many as fit into a request.
+        """Wait for an intent to read and write the first keys, as many as fit into a request.
 
-        The writes before the turn may still be under way. Only `read` waits for them.
+        The writes before the intent may still be under way. Only `read` waits for them.
         """
         loop = self._client._loop_state().loop
         some, until = _first(keys, INTENT_KEYS_MAX), loop.time() + wait_s
@@ -228,21 +228,22 @@ class WriteIntent:
         return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
 
     def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
-        """Send a read that the leader answers without asking a majority. Raises what `Client.run_commands` raises.
+        """Send a read that the leader serves without asking a majority. Raises what `Client.run_commands` raises.
 
-        If the leader was replaced since the turn began, the response may be old. So check its revisions afterwards.
+        If the leader was replaced since the intent began, the response may be stale. So check its revisions afterwards.
         """
         call = self._client._begin_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
-        """Send a write that goes before all that wait, and end the turn. Raises what `Client.run_commands` raises."""
+        """Send a write that goes before all that wait, and release the intent. Raises what `Client.run_commands`
+        raises."""
         call = self._client._begin_write(request, timeout_s)
         self.end(call)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def end(self, commit: WriteCall | None = None) -> None:
-        """End the turn, if there is one. Does not wait for the response."""
+        """Release the intent, if there is one. Does not wait for the response."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
             _end(self._client, part, commit, self._was_needed)
@@ -250,14 +251,14 @@ class WriteIntent:
     async def _ask(
         self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
     ) -> bool | None:
-        """Return whether the turn has begun, or None if the leader has not said so."""
+        """Return whether the intent has begun, or None if the leader has not said so."""
         session = self._client._loop_state().sessions.id
         # Gateways that have not written yet all have the session 0.
         number, wait_ms = self._chance.getrandbits(62), ceil(wait_s * 1000)
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
         self._parts.append(part)
         try:
-            response = await self._client._respond(_send(self._client, part, wait_s + _RESPONSE_S))
+            response = await self._client._result_of(_send(self._client, part, wait_s + _RESPONSE_S))
         except KvError:
             return None
         if not cast(DoneResult, response).count:
@@ -280,16 +281,16 @@ def _send(client: IntentCalls, request: IntentRequest, timeout_s: float) -> Inte
 
 
 def _end(
-    client: IntentCalls, turn: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+    client: IntentCalls, intent: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
 ) -> None:
     def ended(done: asyncio.Future[object]) -> None:
         if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
             was_needed()
 
-    seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
-    # If this fails, the turn ends when its time is over.
+    seq = commit.seq if commit and commit.session and commit.session.id == intent.session else 0
+    # If this fails, the intent expires.
     with suppress(Unavailable):
-        call = _send(client, IntentEnd(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
+        call = _send(client, IntentEnd(intent.session, intent.number, seq), HOLD_MS_MAX / 1000)
         call.future.add_done_callback(ended)
 
 

@@ -1,4 +1,4 @@
-"""Optimistic transactions: read, remember what was read, and write everything in one `Txn` that checks it.
+"""Optimistic transactions: read from an MVCC snapshot, buffer the writes, and commit one `Txn` that checks the reads.
 
 Rules
 
@@ -114,7 +114,7 @@ class Transaction(AsyncBlock):
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._appends: list[Append] = []
         self.conflicted = False
-        """True if the commit failed because another client was faster. A new attempt may succeed."""
+        """True if the commit failed because of a conflict with another client. A retry may succeed."""
         self.result: TxnResult | None = None
         """The response to the commit, with one result for each key that was written, in the order of the first writes.
         The results of the appends follow. None before the commit, and if nothing was written."""

@@ -1,22 +1,20 @@
-"""A call: one request, sent as often as needed until its response comes or its deadline ends.
+"""A call: one request, retried until its response arrives or its deadline passes.
 
-Each sending of the request is an *attempt*. An attempt is *in doubt* if it may have taken effect, and nobody knows. The
-end of an attempt decides what happens next:
+Each transmission of the request is an *attempt*. Its result decides what happens next:
 
-| the attempt ended with | it | then the call |
+| result of the attempt | did it take effect? | the call then |
 |---|---|---|
-| a response or a refusal | is done | ends |
-| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | took no effect | sends again |
-| `outcome_unknown`, or a lost connection | is in doubt | sends again; for writes, the session makes that safe |
-| `session_expired` | took no effect | gets a new session. If an earlier attempt is in doubt, the outcome is unknown |
+| a response or a refusal | as the response says | completes |
+| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | no | retries |
+| `outcome_unknown`, or a lost connection | unknown | retries. The session makes this idempotent for writes |
+| `session_expired` | no | gets a new session, unless the outcome of an earlier attempt is unknown |
 
-A write keeps its session and its number through all attempts, so the store applies it once. At the deadline, a write
-with an attempt in doubt ends with `OutcomeUnknown`. Every other call ends with `Unavailable`. The code of that error is
-the last reason that a node gave for not doing the work (`storage_failed`, `no_leader` …). The node may have given it to
-this call, to the call that opens its session, or to the pool. If there was no reason, or a newer attempt is unanswered,
-the code is `timeout`.
+A write keeps its session and its sequence number through all attempts, so the store applies it at most once. At the
+deadline, a write raises `OutcomeUnknown` if any attempt may have taken effect. Every other call raises `Unavailable`.
+The code of that error is the last reason that a node gave (`storage_failed`, `no_leader` …) to this call, to the call
+that opens its session, or to the pool. If there was no reason, or a newer attempt is in flight, the code is `timeout`.
 
-A call has one future, which the caller awaits, and no task. Attempts, waits and the deadline are callbacks.
+A call has one future, which the caller awaits, and no task. Attempts, backoff and the deadline are callbacks.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ from kvstore.system.backoff import backoff_s
 # The first retry comes when a busy leader has about finished its batch. The longest wait keeps the load of refused
 # clients low, and they still notice a recovery within half a second.
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.010, 0.500
-# Unanswered reads of one client. They keep any node busy. (A session limits the number of writes.)
+# Reads of one client in flight. They keep any node busy. (A session limits the number of writes.)
 READS_MAX = 16_384
 
 
@@ -56,10 +54,10 @@ class Call:
         "attempts",
         "deadline",
         "future",
-        "in_doubt",
+        "is_waiting",
         "last_code",
         "last_error",
-        "parked",
+        "outcome_unknown",
         "route",
         "slot",
     )
@@ -71,16 +69,16 @@ class Call:
         self._over = False
         self._timer: asyncio.TimerHandle | None = None
         self.address = ""
-        """The node that has to answer. If it is empty, `route` says which nodes may."""
+        """The node that has to serve the call. If it is empty, `route` says which nodes may."""
         self.attempts = 0
         self.deadline = deadline
         self.future: asyncio.Future[object] = loop.create_future()
-        self.parked = False
-        self.in_doubt = False
+        self.is_waiting = False
+        self.outcome_unknown = False
         """True if an attempt has ended that may have taken effect."""
         self.last_code = ""
-        """The code with which a node refused the last attempt. Empty if there was none, or if the attempt is in
-        doubt."""
+        """The code with which a node refused the last attempt. Empty if there was none, or if its outcome is
+        unknown."""
         self.last_error = ""
         self.route = route
         self.slot = 0
@@ -95,14 +93,14 @@ class Call:
         self.fail(error_for(code, message, operation))
 
     def lost(self) -> None:
-        """An attempt has ended in doubt."""
+        """The outcome of an attempt is unknown."""
         self._dispatcher.again(self)
 
     def released(self) -> None:
         """The call has ended, with a result or without."""
 
     def on_new_cluster(self) -> None:
-        """Another cluster has taken the place of the one that the call was for. No attempt is unanswered at that
+        """Another cluster has taken the place of the one that the call was for. No attempt is in flight at that
         moment."""
 
     def late(self, what: str, code: str) -> KvError:
@@ -136,7 +134,7 @@ class Call:
             self.future.set_exception(error)
 
     def expire(self) -> None:
-        self.fail(self.late("no answer in time", self.reason().code or "timeout"))
+        self.fail(self.late("no response in time", self.reason().code or "timeout"))
 
     def drop(self) -> None:
         """The caller no longer waits for the response."""
@@ -153,7 +151,7 @@ class Call:
 
     def wake(self) -> None:
         self._timer = None
-        self.parked = False
+        self.is_waiting = False
         self._dispatcher.attempt(self)
 
     def rest(self) -> None:
@@ -161,9 +159,9 @@ class Call:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self.parked:
-            self.parked = False
-            self._dispatcher.unpark(self)
+        if self.is_waiting:
+            self.is_waiting = False
+            self._dispatcher.remove_waiter(self)
 
     def refuse(self, error: KvError) -> None:
         # Each caller gets its own error object. If many tasks raised the same one, their tracebacks would mix.
@@ -186,11 +184,11 @@ class Call:
         if self.last_error:
             return Reason("" if self.under_way else self.last_code, self.last_error)
         if self._link is not None:
-            return Reason("", f"{self._link.address} has not answered")
+            return Reason("", f"{self._link.address} has not responded")
         return self._why_not_sent()
 
     def _why_not_sent(self) -> Reason:
-        return self._dispatcher.why_parked(self.route)
+        return self._dispatcher.why_waiting(self.route)
 
     def _message(self, what: str) -> str:
         notes = [self.reason().text, f"attempts: {self.attempts}" if self.attempts else ""]
@@ -208,9 +206,9 @@ class Call:
                 result = codec.decode_result(frame.result)
             except Refused as error:  # the node did something, but the response cannot be read
                 self.last_code, self.last_error = "", str(error)
-                self.in_doubt = True
+                self.outcome_unknown = True
                 if link is not None:
-                    link.close(f"it sent an answer that cannot be read: {error}")
+                    link.close(f"it sent a response that cannot be read: {error}")
                 self.lost()
                 return
             if type(result) is not ErrorResult:
@@ -227,7 +225,7 @@ class Call:
             self._dispatcher.unavailable(self, link, code, message, hint)
         elif code == "outcome_unknown":
             self.last_code, self.last_error = "", f"{link.address if link else ''}: {message} [{code}]"
-            self.in_doubt = True
+            self.outcome_unknown = True
             self.lost()
         else:
             self.refused(code, message, operation)
@@ -238,12 +236,12 @@ class Call:
         link, self._link = self._link, None
         self.last_code = ""
         self.last_error = link.last_error if link is not None else self.last_error
-        self.in_doubt = True
+        self.outcome_unknown = True
         self.lost()
 
 
 class ReadCall(Call):
-    """A read. It changes nothing, so it can be repeated at any node."""
+    """A read. It changes nothing, so it can be retried at any node."""
 
     __slots__ = ("_level", "_min_revision", "_request")
 
@@ -258,7 +256,7 @@ class ReadCall(Call):
         route: Route,
         address: str = "",
     ) -> None:
-        """`address` is the node to ask. If it is empty, any node may answer."""
+        """`address` is the node to ask. If it is empty, any node may respond."""
         super().__init__(dispatcher, loop, deadline, route)
         self.address = address
         self._request = request
@@ -269,7 +267,7 @@ class ReadCall(Call):
         self._dispatcher.read_done()
 
     def on_new_cluster(self) -> None:
-        # The new cluster counts revisions of its own, and answers itself whether it has the requested one.
+        # The new cluster counts revisions of its own, and checks itself whether it has the requested one.
         self._min_revision = 0
 
     def frame(self, frame_id: int) -> ClientFrame:
@@ -277,7 +275,7 @@ class ReadCall(Call):
 
 
 class IntentCall(ReadCall):
-    """A request that begins or ends a write intent. Like a read, it changes no record, so it can be repeated."""
+    """A request that begins or ends a write intent. Like a read, it changes no record, so it can be retried."""
 
     __slots__ = ()
 
@@ -286,8 +284,8 @@ class IntentCall(ReadCall):
 
 
 class AdminCall(Call):
-    """A request for a status, or a change of the cluster. A status request is repeated until it is answered. A change
-    has no session that would make repeating safe, so it ends as soon as an attempt is in doubt."""
+    """A request for a status, or a change of the cluster. A status request is retried until it gets a response. A
+    change has no session that would make a retry safe, so it fails as soon as the outcome of an attempt is unknown."""
 
     __slots__ = ("_make_frame",)
 
@@ -315,14 +313,14 @@ class AdminCall(Call):
             super().lost()
 
     def late(self, what: str, code: str) -> KvError:
-        if self.route is Route.LEADER and (self.in_doubt or self.under_way):
+        if self.route is Route.LEADER and (self.outcome_unknown or self.under_way):
             what = f"{what}; the change may have taken effect, so look at the members before you try again"
             return OutcomeUnknown(self._message(what))
         return super().late(what, code)
 
 
 class Dispatcher:
-    """Sends calls, repeats them, and ends them at their deadline."""
+    """Sends calls, retries them, and ends them at their deadline."""
 
     __slots__ = ("_chance", "_deadlines", "_loop", "_next_id", "_pool", "_reads")
 
@@ -341,18 +339,18 @@ class Dispatcher:
         self._next_id = next_id
         self._reads = 0
 
-    def why_parked(self, route: Route) -> Reason:
-        return self._pool.why_parked(route)
+    def why_waiting(self, route: Route) -> Reason:
+        return self._pool.why_waiting(route)
 
     @property
     def leader_ready(self) -> bool:
         return self._pool.leader_ready
 
     def submit_read(self, call: ReadCall) -> None:
-        """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are unanswered."""
+        """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are in flight."""
         if self._reads >= READS_MAX:
             raise Unavailable(
-                f"{READS_MAX} reads of this client are unanswered; send fewer at a time", code="overloaded"
+                f"{READS_MAX} reads of this client are in flight; send fewer at a time", code="overloaded"
             )
         self._reads += 1
         self.submit(call)
@@ -373,8 +371,8 @@ class Dispatcher:
         link = call.choose(self._pool)
         channel = link.channel if link is not None else None
         if link is None or channel is None:
-            call.parked = True
-            self._pool.park(call)
+            call.is_waiting = True
+            self._pool.add_waiter(call)
             return
         frame_id = self._next_id()
         call.sent(link, frame_id)
@@ -404,8 +402,8 @@ class Dispatcher:
         """Return all calls that have not ended."""
         return [call for call in self._deadlines.items() if isinstance(call, Call)]
 
-    def unpark(self, call: Call) -> None:
-        self._pool.unpark(call)
+    def remove_waiter(self, call: Call) -> None:
+        self._pool.remove_waiter(call)
 
     def done(self, call: Call) -> None:
         self._deadlines.remove(call)

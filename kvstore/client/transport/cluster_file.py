@@ -23,7 +23,8 @@ _log = logging.getLogger("kvstore")
 
 
 class ClusterFile:
-    """Several processes may share the file. If it is missing or empty, the first cluster that answers is remembered."""
+    """Several processes may share the file. If it is missing or empty, the first cluster that responds is
+    remembered."""
 
     def __init__(self, path: str) -> None:
         self._path = Path(path)

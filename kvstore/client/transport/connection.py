@@ -33,7 +33,7 @@ from kvstore.system.dialling import Dialler
 # On a network fit for a cluster, connecting takes a few round trips. A dead address must not delay calls for longer.
 # The look-up of a name has no limit here: only a call's own timeout ends that wait.
 CONNECT_TIMEOUT_S = 1.0
-# The loop reports the end of an aborted connection in its next turn. A longer wait would be a fault of the loop.
+# The loop reports the end of an aborted connection in its next iteration. A longer wait would be a fault of the loop.
 CLOSE_TIMEOUT_S = 1.0
 
 
@@ -52,7 +52,7 @@ class Channel(Protocol):
 
     @property
     def silent(self) -> bool:
-        """True if the node owes answers and has sent nothing for a while."""
+        """True if the node owes responses and has sent nothing for a while."""
 
     def close(self, reason: str) -> None:
         """Close the channel at once. Frames that wait for a response are lost."""
@@ -65,7 +65,7 @@ class ConnectionEvents(Protocol):
         """`code` is the code of an error of TLS, or empty."""
 
     def on_silent(self) -> None:
-        """The node owes answers and has sent nothing for a while. This is repeated as long as it lasts."""
+        """The node owes responses and has sent nothing for a while. This is repeated as long as it lasts."""
 
     def on_closed(self, reason: str, code: str) -> None:
         """`code` is the reason that the node gave, or empty."""

@@ -1,11 +1,11 @@
 """Frames over one TCP connection. Each response goes to the receiver of the frame with the same id.
 
-A response is a callback: a request needs no task and no future here. All frames that are sent in one turn of the loop
-leave in one write. If the transport is full, they wait here. `session.py` and `call.py` limit their number.
+A response is a callback: a request needs no task and no future here. All frames that are sent in one iteration of the
+loop leave in one write. If the transport is full, they wait here. `session.py` and `call.py` limit their number.
 
-If a node owes answers and sends nothing, it gets a probe, and the pool is told. (The pool may know of a new leader, and
-close this connection.) After `SILENCE_S` without a byte the connection is closed. So a stopped process or a cut cable
-does not cost a call its whole timeout.
+If a node owes responses and sends nothing, it gets a probe, and the pool is told. (The pool may know of a new leader,
+and close this connection.) After `SILENCE_S` without a byte the connection is closed. So a stopped process or a cut
+cable does not cost a call its whole timeout.
 
 The design follows `asyncpg.protocol`: the protocol object is the connection, and callers use it without a task in
 between.
@@ -22,7 +22,7 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import ClientFrame, Failure, ServerFrame, StatusRequest
 from kvstore.protocol.errors import KvError, Refused
 
-# A node that owes answers may send nothing for this long. A healthy node answers within milliseconds; two seconds cover
+# A node that owes responses may send nothing for this long. A node responds within milliseconds; two seconds cover
 # a long pause of its disk or its interpreter. If clients gave up earlier, an overloaded node would do its work twice.
 SILENCE_S = 2.0
 # The connection is checked this often within that time. The first check that finds it silent sends a probe.

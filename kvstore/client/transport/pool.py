@@ -1,28 +1,28 @@
 """The connections of a client to the nodes of a cluster, and which of the nodes leads.
 
 A *link* is what the client knows about one address, and the connection to it if there is one. A call that finds no
-connected node is *parked*: it waits in the pool until a node is connected.
+connected node waits in the pool until a node is connected.
 
 Rules
 
 - Links open when a call needs a node: the leader's if the leader is known, otherwise all at once. So after a failover
   the connections are there already.
-- The client learns who leads from the handshake (`Welcome`), from `not_leader` answers and from statuses. A node that
+- The client learns who leads from the handshake (`Welcome`), from `not_leader` responses and from statuses. A node that
   says that it leads itself, or a status of a newer term, counts more than what one node says about another. The latter
   never replaces a leader whose link works.
-- Parked calls send nothing. Small status requests look for the leader instead. So an outage does not load the cluster
-  with copies of requests. When a link is ready, all parked calls wake up.
+- Waiting calls send nothing. Small status requests look for the leader instead. So an outage does not load the cluster
+  with copies of requests. When a link is ready, all waiting calls wake up.
 - A link that failed is not tried again before a wait. A node of another cluster or of another protocol version is not
-  used. If that is so for all nodes, or if a node refuses the access key, parked calls fail at once. Later calls try
+  used. If that is so for all nodes, or if a node refuses the access key, waiting calls fail at once. Later calls try
   again, because somebody may have started the right cluster, upgraded the node, or created the key.
-- Without a `cluster_id`, the client uses the first cluster that answers. Another cluster, such as a restored one, takes
-  its place if it answers at a given endpoint that the first cluster also used, while no node of the first is connected.
-  So a foreign node among the endpoints is never used, and the client does not change to and fro while a cluster is
-  restored node by node. An address that was only learned does not count: when a node has moved, its old address may go
-  to any other cluster.
+- Without a `cluster_id`, the client uses the first cluster that responds. Another cluster, such as a restored one,
+  takes its place if it responds at a given endpoint that the first cluster also used, while no node of the first is
+  connected. So a foreign node among the endpoints is never used, and the client does not change to and fro while a
+  cluster is restored node by node. An address that was only learned does not count: when a node has moved, its old
+  address may go to any other cluster.
 - With a `cluster_file`, a cluster must also be the remembered one, or name it as an ancestor in its status.
 - The client learns the nodes of the cluster, and forgets them when they leave it. It never forgets the given endpoints.
-- If the leader's address does not answer within `RELAY_AFTER_S`, requests for the leader go to another node. That node
+- If the leader's address does not respond within `RELAY_AFTER_S`, requests for the leader go to another node. That node
   is then a *relay*: it passes them on. The client tries the direct way again every `DIRECT_EVERY_S`. Only a node whose
   newest status says that it `relays` is a relay. When the client has lost its leader, it first asks again.
 - An address that no member advertises may be that of a load balancer, which leads to another node at each connection.
@@ -58,7 +58,7 @@ from kvstore.system.backoff import backoff_s
 from kvstore.system.countdown import Countdown
 from kvstore.system.tls.certificates import POLL_S
 
-# A node answers the handshake at once. A process that accepts the connection and stays silent is stopped, or not a
+# A node responds to the handshake at once. A process that accepts the connection and stays silent is stopped, or not a
 # node.
 HANDSHAKE_TIMEOUT_S = 1.0
 # Waits before reconnecting. The first is short, because restarts and elections are. The last makes a dead node cost
@@ -96,7 +96,7 @@ HOPELESS_CODES = frozenset(
 
 
 class Route(IntEnum):
-    """The nodes that may answer a request."""
+    """The nodes that may serve a request."""
 
     LEADER = 0  # only the leader can do it
     ANY = 1  # any node can; the leader needs no other node for it
@@ -110,7 +110,7 @@ class Reason(NamedTuple):
     text: str
 
 
-class Parked(Protocol):
+class Waiter(Protocol):
     """A call, or a watch, that waits for a connected node."""
 
     def wake(self) -> None:
@@ -180,7 +180,7 @@ class Link:
         self.useless_since = math.inf
         """Since when this node says that it can do nothing with requests for the leader."""
         self.was_ours = False
-        """True if a node of our cluster has answered at this address, or has named it as the address of a member."""
+        """True if a node of our cluster has responded at this address, or has named it as the address of a member."""
 
     @property
     def why_not_ready(self) -> str:
@@ -222,14 +222,14 @@ class Link:
         if self._pool.closed:
             channel.close("closed by this client")
             return
-        self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection and did not answer")
+        self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection and did not respond")
         key = self._pool.credentials
         if key is not None and key.file is not None:
             self._renewing.start(POLL_S, self._follow, key, key.newest_secret)
         channel.send(self._pool.hello(), self)
 
     def _follow(self, key: Credentials, shown: str) -> None:
-        """Connect again when the file has a new secret. So no request fails when the old one ends."""
+        """Connect again when the file has a new secret. So no request fails when the old one expires."""
         if key.newest_secret == shown:
             self._renewing.start(POLL_S, self._follow, key, shown)
         else:
@@ -269,7 +269,7 @@ class Link:
         self._failures += 1
         self._pool.link_ended(self, was_ready)
 
-    # --- answers to Hello and StatusRequest ---------------------------------------------------------------------------
+    # --- responses to Hello and StatusRequest -------------------------------------------------------------------------
 
     def on_frame(self, frame: ServerFrame) -> None:
         if type(frame) is Welcome:
@@ -291,7 +291,7 @@ class Link:
                 self._refused(frame.code, frame.message)
                 self.close(f"{frame.message} [{frame.code}]")
         else:
-            self.close(f"the node sent an unexpected answer, {type(frame).__name__}")
+            self.close(f"the node sent an unexpected response, {type(frame).__name__}")
 
     def on_lost(self) -> None:
         """Nothing to do: `on_closed` reports the end of the connection."""
@@ -353,7 +353,7 @@ class Pool:
         self._direct_from = 0.0  # when to try the direct way again, while a relay is used
         self._advertised: set[str] = set()  # the addresses of the members, as they know them
         self._turn = chance.randrange(1 << 16)
-        self._parked: dict[Parked, None] = {}
+        self._waiters: dict[Waiter, None] = {}
         self._probing = Countdown(loop.call_later)
         self._probe_wait_s = PROBE_MIN_S
 
@@ -361,7 +361,7 @@ class Pool:
 
     def choose(self, route: Route) -> Link | None:
         """Return a ready link for a request. It may be a relay if the request is for the leader (see `leads`). If there
-        is none, begin to look for one and return None. The caller then parks."""
+        is none, begin to look for one and return None. The caller then waits."""
         leader = self._leader
         if route is not Route.REPLICA:
             if leader is not None and leader.state is LinkState.READY:
@@ -385,7 +385,7 @@ class Pool:
 
     def at(self, address: str) -> Link | None:
         """Return the link to one address if it is ready, or a relay if the address of a member cannot be reached.
-        Otherwise begin to open the link and return None. The caller then parks."""
+        Otherwise begin to open the link and return None. The caller then waits."""
         link = self._links.get(address)
         if link is None:
             split_address(address)
@@ -400,15 +400,15 @@ class Pool:
         """Return whether requests for the leader go to this link directly."""
         return link is self._leader
 
-    def park(self, call: Parked) -> None:
-        self._parked[call] = None
+    def add_waiter(self, call: Waiter) -> None:
+        self._waiters[call] = None
         if not self._probing.runs:
             self._probe_wait_s = PROBE_MIN_S
             self._arm_probe()
         self._refuse_if_hopeless()
 
-    def unpark(self, call: Parked) -> None:
-        self._parked.pop(call, None)
+    def remove_waiter(self, call: Waiter) -> None:
+        self._waiters.pop(call, None)
 
     def failed(self, link: Link | None, code: str, hint: str) -> None:
         """Note that a node could not take a request."""
@@ -437,10 +437,10 @@ class Pool:
         """Why the other links are not ready, for a message to people."""
         return "; ".join(filter(None, (link.why_not_ready for link in self._links.values())))
 
-    def why_parked(self, route: Route) -> Reason:
-        """Return why no node can be used. Parked calls send nothing, so they have no answers that could tell. If a call
-        needs the leader, the statuses of the nodes say why there is none. A failed disk comes first, because somebody
-        can repair it."""
+    def why_waiting(self, route: Route) -> Reason:
+        """Return why no node can be used. Waiting calls send nothing, so they have no responses that could tell. If a
+        call needs the leader, the statuses of the nodes say why there is none. A failed disk comes first, because
+        somebody can repair it."""
         if route is not Route.LEADER or self._leader is not None:
             return Reason("", self.last_error)
         told = [link.why_no_leader for link in self._links.values() if link.why_no_leader is not None]
@@ -459,7 +459,7 @@ class Pool:
     async def close(self) -> None:
         self.closed = True
         self._probing.stop()
-        self._parked.clear()
+        self._waiters.clear()
         await self.connector.close()
 
     # --- for links ----------------------------------------------------------------------------------------------------
@@ -472,7 +472,7 @@ class Pool:
         return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
 
     def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
-        """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node answered at a
+        """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node responded at a
         given endpoint that the current cluster also used, so its cluster may take the place of the current one."""
         file = self.cluster_file
         if file is not None and (objection := file.objection(cluster_id, ancestors)):
@@ -505,12 +505,12 @@ class Pool:
         if self.closed:
             return
         self._probe_all()  # the node may have left the cluster, and new ones may have joined
-        if self._parked:
+        if self._waiters:
             self.seek()
             self._refuse_if_hopeless()
 
     def link_silent(self, link: Link) -> None:
-        """A node owes answers and is silent. If it led, the others may follow a new leader by now. So ask them all,
+        """A node owes responses and is silent. If it led, the others may follow a new leader by now. So ask them all,
         including those that were not connected yet."""
         self._leave_if_silent(link)
         now = self.loop.time()
@@ -615,7 +615,7 @@ class Pool:
         return self._next_of([link for link in self._links.values() if link.relays])
 
     def _offer_relay(self) -> None:
-        if self._parked and self._find_relay() is not None:
+        if self._waiters and self._find_relay() is not None:
             self._wake()
 
     def _try_direct_way(self) -> None:
@@ -635,10 +635,10 @@ class Pool:
         return links[self._turn % len(links)]
 
     def _wake(self) -> None:
-        if not self._parked:
+        if not self._waiters:
             return
-        parked, self._parked = self._parked, {}
-        for call in parked:
+        waiters, self._waiters = self._waiters, {}
+        for call in waiters:
             call.wake()
 
     def _refuse_if_hopeless(self) -> None:
@@ -650,10 +650,10 @@ class Pool:
             error = None
         if error is None and len(refusals) == len(self._links) and all(refusals):
             error = refusals[0]
-        if error is None or not self._parked:
+        if error is None or not self._waiters:
             return
-        parked, self._parked = self._parked, {}
-        for call in parked:
+        waiters, self._waiters = self._waiters, {}
+        for call in waiters:
             call.refuse(error)
 
     def _arm_probe(self) -> None:
@@ -661,8 +661,8 @@ class Pool:
         self._probing.start(wait_s, self._look)
 
     def _look(self) -> None:
-        """While calls are parked: ask every connected node who leads, and try to connect to the others."""
-        if not self._parked or self.closed:
+        """While calls wait: ask every connected node who leads, and try to connect to the others."""
+        if not self._waiters or self.closed:
             return
         self._probe_wait_s = min(PROBE_MAX_S, self._probe_wait_s * 1.5)
         now = self.loop.time()

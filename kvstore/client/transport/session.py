@@ -1,4 +1,4 @@
-"""A session numbers the writes of a client, so that each of them takes effect once.
+"""A session numbers the writes of a client, so that retries are idempotent.
 
 Rules
 
@@ -11,7 +11,7 @@ Rules
   `UNANSWERED_BYTES_MAX` bytes. Further writes wait in line. If the line is full, they are refused with `overloaded`.
 - The keep-alive of a lease does not wait in line. Otherwise a program that writes more than its cluster can take would
   lose its leases. `KEEPS` numbers beyond the window are reserved for keep-alives.
-- If the store has forgotten a session, a write that is in doubt is never sent in a new session: see `call.py`.
+- If a session has expired, a write whose outcome is unknown is never sent in a new session: see `call.py`.
 
 After RIFL, "Implementing Linearizability at Large Scale and Low Latency" (SOSP 2015), and Ongaro's thesis, section 6.3.
 """
@@ -35,17 +35,17 @@ from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, Ope
 from kvstore.system.countdown import Countdown
 
 # `KEEPS` and `WINDOW` share the responses that the store keeps for a session. `KEEPS` is enough for a few keep-alives
-# of each of some tens of leases, while the oldest request is being repeated.
+# of each of some tens of leases, while the oldest request is being retried.
 KEEPS = 64
 WINDOW = RESPONSES_MAX - KEEPS
 # Twenty of the largest requests, or a full window of 32 KiB each. That keeps any node busy, and fits into memory.
 UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
 # Writes that may wait behind a full window. Sixteen windows are more than a second's work. A longer line helps nobody.
 LINE_MAX = 16 * WINDOW
-# A session lives 60 s without a request, so three renewals in a row would have to get lost. If a session's time is
-# shorter, it is renewed more often.
+# A session expires after 60 s without a request, so three renewals in a row would have to get lost. If a session's time
+# is shorter, it is renewed more often.
 RENEW_EVERY_S = 20.0
-# After an outage of this length, the store may have forgotten the session, and with it the response.
+# After an outage of this length, the session may have expired, and with it the response.
 FOLLOWED_S = 60.0
 
 # The leader gives these refusals by itself, for what holds at that moment. They say nothing about an earlier attempt.
@@ -90,7 +90,7 @@ class Session:
 
 class WriteCall(Call):
     """A write. `session` is None until the write gets its number. An `OpenSession` request never has one: if it is
-    repeated, the store opens a second session, which nobody uses and which expires."""
+    retried, the store opens a second session, which nobody uses and which expires."""
 
     __slots__ = ("_sessions", "request", "seq", "session")
 
@@ -112,38 +112,38 @@ class WriteCall(Call):
         session = self.session
         if session is None:
             return Write(frame_id, 0, 0, 0, Raw(self.request))
-        # A repeated request also has the newest `acked_below`. It is at most the request's own number, which is
-        # unanswered.
+        # A retried request also has the newest `acked_below`. It is at most the request's own number, which is
+        # in flight.
         return Write(frame_id, session.id, self.seq, session.acked_below, Raw(self.request))
 
     def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
         session = self.session
         if session is not None and code == "session_expired":
             self._sessions.expired(session)
-            if self.in_doubt:
-                self.fail(OutcomeUnknown(self._message("the client's session expired before an answer came")))
+            if self.outcome_unknown:
+                self.fail(OutcomeUnknown(self._message("the client's session expired before a response came")))
             else:
                 self._sessions.readmit(self)
         elif session is not None and code == "session_full":
-            # The store keeps answers that this client has received by now. The next frame says so, and makes room.
+            # The store keeps responses that this client has received by now. The next frame says so, and makes room.
             self.last_code, self.last_error = "", f"{message} [{code}]"
             self._dispatcher.again(self)
         elif code == "stale_sequence":
-            self.fail(OutcomeUnknown(self._message("the store has forgotten the answer")))
-        elif code in _REFUSED_BEFORE_THE_LOG and self.in_doubt:
+            self.fail(OutcomeUnknown(self._message("the store has forgotten the response")))
+        elif code in _REFUSED_BEFORE_THE_LOG and self.outcome_unknown:
             self.refuse(error_for(code, message))
         else:
             super().refused(code, message, operation)
 
     def refuse(self, error: KvError) -> None:
-        if self.in_doubt:
+        if self.outcome_unknown:
             # An earlier attempt may have taken effect, for example before the client's access key was removed.
             self.fail(OutcomeUnknown(f"{error}; the write may have taken effect before, at most once"))
         else:
             super().refuse(error)
 
     def late(self, what: str, code: str) -> KvError:
-        if self.session is not None and (self.in_doubt or self.under_way):
+        if self.session is not None and (self.outcome_unknown or self.under_way):
             return OutcomeUnknown(self._message(f"{what}; the write may have taken effect, at most once"))
         return super().late(what, code)
 
@@ -161,7 +161,7 @@ class WriteCall(Call):
         # The new cluster has its own sessions. The old session's number may belong to another client there.
         if self.session is None:
             return  # it opens a session, or waits for one
-        if self.in_doubt:
+        if self.outcome_unknown:
             self.fail(
                 OutcomeUnknown(self._message("another cluster has taken the place of the one that received this write"))
             )
@@ -173,10 +173,10 @@ class WriteCall(Call):
 class FollowedCall(WriteCall):
     """A write whose caller wants to learn the outcome even after the deadline.
 
-    If the write is in doubt at its deadline, the caller gets `OutcomeUnknown` as usual. But the call goes on with
-    `nothing`, a request without any effect, under the same number. If the write has taken effect, the store repeats its
-    response. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either answer.
-    It gets none if the store does not answer within `FOLLOWED_S`.
+    If the outcome is unknown at its deadline, the caller gets `OutcomeUnknown` as usual. But the call goes on with
+    `nothing`, a request without any effect, under the same number. If the write has taken effect, the store returns the
+    same response. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either
+    response. It gets none if the store does not respond within `FOLLOWED_S`.
     """
 
     __slots__ = ("_is_late", "_nothing", "_on_late")
@@ -201,11 +201,11 @@ class FollowedCall(WriteCall):
         return replace(frame, request=Raw(self._nothing)) if self._is_late else frame
 
     def expire(self) -> None:
-        error = self.late("no answer in time", "timeout")
+        error = self.late("no response in time", "timeout")
         if self._is_late or self.future.done() or not isinstance(error, OutcomeUnknown):
             super().expire()
             return
-        self._is_late = self.in_doubt = True
+        self._is_late = self.outcome_unknown = True
         self.future.set_exception(error)
         self.future = self.future.get_loop().create_future()
         self.future.add_done_callback(self._tell)
@@ -228,7 +228,7 @@ class Sessions:
         self.opening: WriteCall | None = None
         """The call that opens a session for the writes in line. None if no session is being opened."""
         self._line: OrderedDict[WriteCall, None] = OrderedDict()
-        self._unanswered_bytes = 0
+        self._in_flight_bytes = 0
         self._renew_every_s = RENEW_EVERY_S
         self._renewing = Countdown(loop.call_later)
         self._closed = False
@@ -248,7 +248,7 @@ class Sessions:
             return
         if len(self._line) >= LINE_MAX:
             raise Unavailable(
-                f"{LINE_MAX} writes of this client wait behind {WINDOW} unanswered ones; send fewer at a time",
+                f"{LINE_MAX} writes of this client wait behind {WINDOW} in flight; send fewer at a time",
                 code="overloaded",
             )
         self._dispatcher.hold(call)
@@ -263,12 +263,12 @@ class Sessions:
             self._line.pop(call, None)
             return
         session.over(call.seq)
-        self._unanswered_bytes -= len(call.request)
+        self._in_flight_bytes -= len(call.request)
         if self._line:
             self._advance()
 
     def expired(self, session: Session) -> None:
-        """The store has forgotten a session. Writes that are not sent yet get a new one."""
+        """A session has expired. Writes that are not sent yet get a new one."""
         if session is self._session:
             self._session = None
 
@@ -278,8 +278,8 @@ class Sessions:
 
     def readmit(self, call: WriteCall) -> None:
         """Put a call at the front of the line for a new session. The call took no effect, and its session is gone."""
-        assert not call.in_doubt, "a write in doubt is never sent in another session"
-        self._unanswered_bytes -= len(call.request)
+        assert not call.outcome_unknown, "a write with an unknown outcome is never sent in another session"
+        self._in_flight_bytes -= len(call.request)
         call.session, call.seq = None, 0
         self._line[call] = None
         self._line.move_to_end(call, last=False)
@@ -289,7 +289,7 @@ class Sessions:
             self._advance()
 
     async def close(self, timeout_s: float) -> None:
-        """Close the session if the leader can be reached within `timeout_s`. Otherwise the store ends it after its time
+        """Close the session if the leader can be reached within `timeout_s`. Otherwise it expires after its time
         to live."""
         self._closed = True
         self._renewing.stop()
@@ -305,7 +305,7 @@ class Sessions:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _has_room(self, session: Session) -> bool:
-        return session.next_seq - session.acked_below < WINDOW and self._unanswered_bytes < UNANSWERED_BYTES_MAX
+        return session.next_seq - session.acked_below < WINDOW and self._in_flight_bytes < UNANSWERED_BYTES_MAX
 
     @staticmethod
     def _may_overtake(session: Session, call: WriteCall) -> bool:
@@ -315,7 +315,7 @@ class Sessions:
     def _admit(self, session: Session, call: WriteCall) -> None:
         call.session = session
         call.seq = session.take()
-        self._unanswered_bytes += len(call.request)
+        self._in_flight_bytes += len(call.request)
         self._dispatcher.attempt(call)
 
     def _advance(self) -> None:
@@ -351,13 +351,13 @@ class Sessions:
                     self._renewing.start(self._renew_every_s, self._renew)
                 self._advance()
                 return
-            error = InternalError(f"the server answered {type(result).__name__} to OpenSession")
+            error = InternalError(f"the server responded with {type(result).__name__} to OpenSession")
         if isinstance(error, Unavailable):
             # The opening ended at its deadline. The writes in line have later deadlines of their own, so try again.
             if self._line:
                 self._open()
             return
-        assert isinstance(error, KvError), "an opening ends with an answer or at its deadline"
+        assert isinstance(error, KvError), "an opening ends with a response or at its deadline"
         waiting, self._line = self._line, OrderedDict()
         for call in waiting:
             call.fail(error_for(error.code, error.message))

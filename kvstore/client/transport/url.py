@@ -53,7 +53,7 @@ class Credentials(Struct, frozen=True):
 
     @property
     def newest_secret(self) -> str:
-        """The secret that is in the file now. The one of a second ago may have ended already."""
+        """The secret that is in the file now. The one of a second ago may have expired already."""
         return self.secret if self.file is None else self.file.get(at_once=True)
 
     def may_travel_to(self, address: str) -> bool:

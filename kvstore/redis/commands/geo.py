@@ -31,7 +31,7 @@ _STEPS_PER_RANGE = 5
 
 
 # --- points on the earth, in degrees: their distances and their geohashes ---------------------------------------------
-# A geohash has the bits of longitude and latitude by turns. So all points in a cell of the map are one range of
+# A geohash interleaves the bits of longitude and latitude. So all points in a cell of the map are one range of
 # geohashes.
 # `math.sin` and its like may round differently on another machine, and then the replicas would differ. So this module
 # computes them from series. It uses only arithmetic and square roots, which all machines round alike.
@@ -66,7 +66,7 @@ def distance_m(one: Point, other: Point) -> float:
 
 
 def _narrowing(latitude: float) -> float:
-    """Return the length of a circle of latitude, as a share of the equator."""
+    """Return the length of a circle of latitude, as a fraction of the equator."""
     return _sin((90 - abs(latitude)) * _RADIANS)
 
 
@@ -117,7 +117,7 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
     wide = 2 * _asin(_sin(min(math.pi, east_m / _RADIUS_M) / 2) / _narrowing(max(-south, north))) / _RADIANS
     west, east = centre.longitude - wide, centre.longitude + wide
     # An area that crosses the date line has two parts.
-    parts = [(max(-LONGITUDE_MAX, west + turn), min(LONGITUDE_MAX, east + turn)) for turn in (-360, 0, 360)]
+    parts = [(max(-LONGITUDE_MAX, west + intent), min(LONGITUDE_MAX, east + intent)) for intent in (-360, 0, 360)]
     columns = [(_index(left, LONGITUDE_MAX), _index(right, LONGITUDE_MAX)) for left, right in parts if left <= right]
     bottom, top = _index(south, LATITUDE_MAX), _index(north, LATITUDE_MAX)
     for shift in range(_BITS + 1):

@@ -41,7 +41,7 @@ _DENSE_BYTES = _HEADER_BYTES + _REGISTERS * 6 // 8
 _SPARSE_REGISTERS_MAX = 100
 _SPARSE_VALUE_MAX = 32
 _RUNS = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
-# Base64 also cuts bytes into pieces of 6 bits, and is much faster than a loop.
+# Base64 also cuts bytes into groups of 6 bits, and is much faster than a loop.
 _LETTERS = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
 _FROM_LETTERS, _TO_LETTERS = bytes.maketrans(_LETTERS, bytes(range(64))), bytes.maketrans(bytes(range(64)), _LETTERS)
 _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
@@ -200,7 +200,7 @@ def _estimate(registers: bytes) -> int:
 
 
 def _sigma(share: float) -> float:
-    """Return the correction for the share of registers that are 0. It must be below 1."""
+    """Return the correction for the fraction of registers that are 0. It must be below 1."""
     total, weight = share, 1.0
     while share := share * share:  # at most 24 times
         total += share * weight

@@ -311,7 +311,7 @@ def lcs(db: Database, args: Args) -> Reply:
 
 
 def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, int]]:
-    """Return the pieces of the subsequence, the last one first: where each begins in both strings, and its size."""
+    """Return the segments of the subsequence, the last one first: where each begins in both strings, and its size."""
     common = work.each(set(left) & set(right), 1 + len(right) // 128)
     places = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
     row = ones = (1 << len(right)) - 1

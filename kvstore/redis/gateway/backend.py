@@ -89,7 +89,7 @@ class Backend:
         self.sandboxes.close()
         for store in (self.own, *self._stores.values()):
             await store.client.close()
-        await asyncio.sleep(0)  # the loop closes the sockets of the sandboxes in its next turn
+        await asyncio.sleep(0)  # the loop closes the sockets of the sandboxes in its next iteration
 
     async def authenticate(self, name: str, secret: str, host: str) -> Store:
         """Return the store for the clients with this access key. `host` is the address of the client. Raises `KvError`
@@ -97,7 +97,7 @@ class Backend:
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
-            await store.client.status(timeout=LOG_IN_S)  # raises if the access key has ended since
+            await store.client.status(timeout=LOG_IN_S)  # raises if the access key was revoked since
             return store
         if credentials not in self._logging_in:
             if not self._log_ins.allows(_LOG_INS_MAX, host):

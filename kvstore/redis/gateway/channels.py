@@ -5,7 +5,7 @@ message reaches the subscribers of all gateways once and in order, also while th
 transaction or a script sends comes exactly if it takes effect. Events of keys travel in the same way.
 
 There is one watch for each access key, with the rights of that key. So the cluster decides for each message who gets
-it. If it ends a watch because a right was taken away, the connections of these subscribers end too.
+it. If it ends a watch because a right was revoked, the connections of these subscribers end too.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Channels:
 
     async def patterns_for(self, channel: bytes, among: Iterable[bytes], store: Store) -> list[bytes]:
         """Return those patterns that a channel fits. If that takes long, the gateway does other work in between.
-        `store` is that of the clients who need the response."""
+        `store` is that of the clients who need the reply."""
         names = tuple(among)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []

@@ -8,7 +8,7 @@ Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands or 
 leaves `UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
 subscribed to more than it can read.
 
-All that a connection holds counts in the share of its access key. If it grows beyond that share, it is closed. A
+All that a connection holds counts in the fair share of its access key. If it grows beyond that share, it is closed. A
 client that has not logged in is a *stranger*. It is not read while one of its commands waits, and it may send only
 small ones.
 
@@ -55,8 +55,8 @@ from kvstore.redis.gateway.store import (
     NOAUTH,
     NOT_RUN,
     TIMEOUT_S,
-    Answered,
     Late,
+    OnReply,
     Store,
     error_reply,
     loading,
@@ -86,21 +86,21 @@ STRANGERS_BYTES_MAX = 32 * 1024 * 1024
 _STRANGER_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Each connection may hold this much, even if a pool is used up. It is enough to log in, and for most commands.
 _GRANTED_BYTES = 4 * 1024
-# After this many commands that need no store, as many KiB of their replies, or this time, other clients get their turn.
+# After this many commands that need no store, as many KiB of their replies, or this time, other clients are served.
 _AT_ONCE_MAX, _AT_ONCE_S = 256, 0.005
 # Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
 # If a client closes this long after its last bytes, it has given up waiting. Few clients have a shorter timeout.
 _GIVES_UP_S = 0.9
-# The gateway answers a local command in one turn of its loop, and each argument may add to the reply.
+# The gateway handles a local command in one iteration of its loop, and each argument may add to the reply.
 _LOCAL_ARGUMENTS_MAX = 10_000
 # The memory of the largest transaction that the store takes.
 _TRANSACTION_BYTES_MAX = BLOCK_BYTES_MAX + OVERHEAD_BYTES * (BLOCK_ARGUMENTS_MAX + BLOCK_COMMANDS_MAX)
 
 
 Handle = Callable[["Connection", Command], "bytes | None"]
-"""Gets the connection and the whole command. Returns the reply, or None if it calls `Connection.answer` later."""
+"""Gets the connection and the whole command. Returns the reply, or None if it calls `Connection.send_reply` later."""
 
 
 class Handler(Struct, frozen=True):
@@ -232,7 +232,7 @@ class Connection(asyncio.Protocol):
         self.has_run = False
         """True if a command of this connection may have changed something."""
         self._may_write = False  # true if the commands that run now may change something
-        self._is_refused = False  # the client has got `LOADING`, and will send everything again
+        self._is_refused = False  # the client has got `LOADING`, and will retry everything
         self.running_bytes = self.watched_bytes = self.subscribed_bytes = 0
         """The memory for the commands that run now, for `watched`, and for the subscriptions."""
         self._queued_bytes = self._counted_bytes = 0
@@ -345,7 +345,7 @@ class Connection(asyncio.Protocol):
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain
 
-    def answer(self, reply: bytes) -> None:
+    def send_reply(self, reply: bytes) -> None:
         """Send the reply that a handler did not return at once, and go on."""
         self.is_busy = False
         self._count(reply)
@@ -356,11 +356,11 @@ class Connection(asyncio.Protocol):
         self._advance()
         self._update_reading()
 
-    def respond_at(self, response: bytes, revision: int) -> None:
-        """Send what the store has answered."""
+    def reply_at(self, reply: bytes, revision: int) -> None:
+        """Send the store's reply."""
         if revision == NO_REVISION:
-            response = self.told(response)
-        self.answer(refusal(response) if response[:1].isalpha() else response)
+            reply = self.told(reply)
+        self.send_reply(refusal(reply) if reply[:1].isalpha() else reply)
 
     def push(self, message: bytes) -> None:
         """Send a message between the replies."""
@@ -378,14 +378,14 @@ class Connection(asyncio.Protocol):
         self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool, on_late: Late | None = None
     ) -> None:
         """Run one command on the store. `then` gets its reply, and the revision at which it was given. It returns the
-        reply for the client, or None if it answers later."""
+        reply for the client, or None if it replies later."""
 
-        def answered(reply: bytes, revision: int) -> None:
+        def on_reply(reply: bytes, revision: int) -> None:
             final = then(reply, revision)
             if final is not None:
-                self.answer(final)
+                self.send_reply(final)
 
-        self.submit([args], answered, writes=writes, size_bytes=sum(map(len, args)), on_late=on_late)
+        self.submit([args], on_reply, writes=writes, size_bytes=sum(map(len, args)), on_late=on_late)
 
     def run_in_sandbox(self, script_run: ScriptRun) -> None:
         """Run commands that need more than one request to the store."""
@@ -393,7 +393,7 @@ class Connection(asyncio.Protocol):
 
     def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
         """Let up to `most` of the next commands run with the present one, and return what `prepare` makes of them.
-        They end before the first one for which it returns None. The response must have the replies of all of them."""
+        They end before the first one for which it returns None. The reply must have the replies of all of them."""
         queue, commands, prepared = self._queue, list(self._running), list[_T]()
         while queue and len(prepared) < most and self.running_bytes < _TOGETHER_BYTES_MAX and not self._singles:
             one = prepare(queue[0])
@@ -418,7 +418,7 @@ class Connection(asyncio.Protocol):
             self._singles = len(joined) + 1
 
     def work(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
-        """Let a coroutine find the reply. If it returns None, something else answers."""
+        """Let a coroutine find the reply. If it returns None, something else replies."""
 
         async def run() -> None:
             try:
@@ -431,7 +431,7 @@ class Connection(asyncio.Protocol):
                 _log.exception("a command failed because of a bug: %r", self.last_command)
                 reply = INTERNAL_ERROR
             if reply is not None:
-                self.answer(reply)
+                self.send_reply(reply)
 
         self.backend.begin(run())
 
@@ -453,7 +453,8 @@ class Connection(asyncio.Protocol):
         """Return an error of the store as this client has to get it.
 
         After `LOADING`, clients send their whole pipeline again. The gateway cannot know where a pipeline begins or
-        ends: the network may deliver it in any pieces, with any pauses. So `LOADING` speaks for the whole connection:
+        ends: the network may deliver it in any fragments, with any pauses. So `LOADING` speaks for the whole
+        connection:
 
         - If the connection has ever changed something, the client gets another error.
         - Otherwise nothing more runs on it, and it is closed. Commands that have begun get no time to reach the store.
@@ -544,7 +545,8 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def end(self) -> None:
-        """Close the connection when this turn of the loop is over, and its replies are sent. Run no more commands."""
+        """Close the connection when this iteration of the loop is over, and its replies are sent. Run no more
+        commands."""
         self._is_ending = True
         self._queue.clear()
         asyncio.get_running_loop().call_soon(self.close)
@@ -646,35 +648,35 @@ class Connection(asyncio.Protocol):
             commands.append(queue.popleft())
         self.last_command = commands[-1][0]
         self._begin(commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
-        self.submit(commands, self.respond_at, writes=writes, size_bytes=size_bytes)
+        self.submit(commands, self.reply_at, writes=writes, size_bytes=size_bytes)
 
     def submit(
-        self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int, on_late: Late | None = None
+        self, commands: list[Command], on_reply: OnReply, *, writes: bool, size_bytes: int, on_late: Late | None = None
     ) -> None:
         """Run commands on the store. If they cannot run together, run them one by one."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
-        def ran(response: bytes, revision: int) -> None:
-            answered(self.told(response), revision)
+        def ran(reply: bytes, revision: int) -> None:
+            on_reply(self.told(reply), revision)
 
-        def settled(response: bytes, revision: int) -> None:
+        def settled(reply: bytes, revision: int) -> None:
             if revision == NO_REVISION:
-                answered(self.told(response) * len(commands), revision)  # the same error for each of them
-            elif not response[:1].isalpha():
-                answered(response, revision)
+                on_reply(self.told(reply) * len(commands), revision)  # the same error for each of them
+            elif not reply[:1].isalpha():
+                on_reply(reply, revision)
             elif len(commands) > 1:
-                _OneByOne(self, commands, answered).next()
-            elif response == block_replies.TOO_LARGE and has_pages(commands[0]):
-                self.work(self._read_in_pages(commands[0], answered))
-            elif response == block_replies.TOO_LARGE:
+                _OneByOne(self, commands, on_reply).next()
+            elif reply == block_replies.TOO_LARGE and has_pages(commands[0]):
+                self.work(self._read_in_pages(commands[0], on_reply))
+            elif reply == block_replies.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
                 self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
             else:
-                answered(refusal(response), revision)
+                on_reply(refusal(reply), revision)
 
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
-    async def _read_in_pages(self, args: Command, answered: Answered) -> None:
+    async def _read_in_pages(self, args: Command, on_reply: OnReply) -> None:
         """Run a read whose reply is too large for one request. It ends if the client gives up."""
 
         def grown(size_bytes: int) -> None:
@@ -694,7 +696,7 @@ class Connection(asyncio.Protocol):
         self.running_bytes = before_bytes
         if not self._is_refused:
             self.renew()  # for the commands that came together with this one
-        answered(reply, 0)
+        on_reply(reply, 0)
 
     def _run_one(self, args: Command) -> int:
         """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
@@ -914,24 +916,24 @@ def _plain_commands() -> dict[bytes, bool]:
 class _OneByOne:
     """Runs commands one after the other that could not run together."""
 
-    def __init__(self, connection: Connection, commands: list[Command], answered: Answered) -> None:
+    def __init__(self, connection: Connection, commands: list[Command], on_reply: OnReply) -> None:
         self._connection = connection
         self._left = deque(commands)
-        self._answered = answered
+        self._on_reply = on_reply
         self._replies: list[bytes] = []
 
     def next(self) -> None:
         args = self._left.popleft()
         writes = COMMANDS[args[0].upper()].writes
-        self._connection.submit([args], self._respond, writes=writes, size_bytes=sum(map(len, args)))
+        self._connection.submit([args], self._on_part, writes=writes, size_bytes=sum(map(len, args)))
 
-    def _respond(self, reply: bytes, revision: int) -> None:
+    def _on_part(self, reply: bytes, revision: int) -> None:
         self._connection.note(reply)
         self._replies.append(reply)
         if self._left:
             self.next()
         else:
-            self._answered(b"".join(self._replies), revision)
+            self._on_reply(b"".join(self._replies), revision)
 
 
 _AFTER_LOADING = loading("not run, like the command before it")

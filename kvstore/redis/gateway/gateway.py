@@ -3,9 +3,9 @@
 It holds no data, so one that ends loses nothing but its connections and cursors. Usually one gateway is active, and
 another one is its standby. Several active ones are correct too, but their scripts compete.
 
-If the cluster refuses an access key, because the key or its secret has ended, the connections that use it end too.
+If the cluster refuses an access key, because the key was revoked or its secret has expired, its connections are closed.
 
-Each access key has a share of the connections, of their memory, of the sandboxes, and of the time
+Each access key has a fair share of the connections, of their memory, of the sandboxes, and of the time
 (`kvstore/shares.py`). Clients that have not logged in have small pools of their own, with a share for each address.
 """
 
@@ -43,11 +43,11 @@ from kvstore.system.sockets import keep_alive
 
 # How long a key may stay after it has expired. It is hidden in any case.
 _CLEAN_UP_S = 1.0
-# While a step of the sweep finds much to delete, the next follows at once. After some, expired keys get their turn.
+# While a step of the sweep finds much to delete, the next follows at once. After some, expired keys are deleted.
 _SWEEPS_MAX, _SWEPT_FEW = 8, 1000
-# How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
+# How long a connection may stay open after its access key was revoked. The cluster gives it nothing meanwhile.
 _CHECK_KEYS_S = 1.0
-# A gateway is ready for this long after a response of its cluster. An election must not take all gateways out of use.
+# A gateway is ready for this long after a reply of its cluster. An election must not take all gateways out of use.
 _READY_S = 15.0
 # A gateway that stops gives the commands of closed connections this long. systemd and Docker wait 10 s or more.
 _DRAIN_S, _POLL_S = 5.0, 0.01
@@ -82,8 +82,8 @@ class Gateway:
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
         self._server: asyncio.Server | None = None
         self._probe_server: asyncio.Server | None = None
-        self._answered_at = -math.inf
-        self._probes = Probes(lambda: self.backend.now() - self._answered_at < _READY_S, self.backend.time)
+        self._replied_at = -math.inf
+        self._probes = Probes(lambda: self.backend.now() - self._replied_at < _READY_S, self.backend.time)
 
     @property
     def address(self) -> str:
@@ -107,7 +107,7 @@ class Gateway:
         self.backend.begin(self._check_keys())
 
     async def serve_probes(self, address: str) -> int:
-        """Answer probes and `/metrics` at `address`, and return the port. Raises `OSError` and `ValueError`."""
+        """Serve probes and `/metrics` at `address`, and return the port. Raises `OSError` and `ValueError`."""
         host, port = split_address(address, port_min=0)
         self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
         return int(self._probe_server.sockets[0].getsockname()[1])
@@ -120,7 +120,7 @@ class Gateway:
         for transport in tuple(self._probes.open):
             transport.abort()
         connections = tuple(self.connections.by_id.values())
-        # A client that has closed cannot notice that its commands are dropped, and will not send them again.
+        # A client that has closed cannot notice that its commands are dropped, and will not retry them.
         for _ in range(round(_DRAIN_S / _POLL_S)):
             for connection in connections:
                 if not (connection.is_closing or connection.may_have_closed):
@@ -137,7 +137,7 @@ class Gateway:
         return Connection(self.connections)
 
     async def _check_keys(self) -> None:
-        """End the connections whose access key has ended. Otherwise they could still use the gateway itself."""
+        """Close the connections whose access key was revoked. Otherwise they could still use the gateway itself."""
         while True:
             await asyncio.sleep(_CHECK_KEYS_S)
             used = self.connections.stores() - {self.backend.own}
@@ -181,7 +181,7 @@ class Gateway:
         reply, revision = await self.backend.own.ask(Block(0, 3, ((command,),)), writes=writes, until=until)
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())
-        self._answered_at = self.backend.now()
+        self._replied_at = self.backend.now()
         return reply
 
 

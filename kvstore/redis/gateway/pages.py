@@ -37,7 +37,8 @@ def has_pages(args: Command) -> bool:
 
 
 class Snapshot:
-    """The keys of the store as they are when `begin` is called. They can be read until history is compacted."""
+    """The keys of the store as they are when `begin` is called. They can be read until these MVCC versions are
+    compacted."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -46,28 +47,28 @@ class Snapshot:
     async def begin(self) -> None:
         """Choose the moment. It comes from the log, so that all nodes agree on which keys have expired by then.
 
-        Raises `CommandError` and `Refused`, or `Unavailable` if the store does not answer.
+        Raises `CommandError` and `Refused`, or `Unavailable` if the store does not reply.
         """
         request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
         until = asyncio.get_running_loop().time() + TIMEOUT_S
-        response = block_replies.AGAIN
-        while response == block_replies.AGAIN:
+        reply = block_replies.AGAIN
+        while reply == block_replies.AGAIN:
             timeout_s = max(0.001, until - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
             except OutcomeUnknown as unknown:  # it changes nothing
                 raise Unavailable(unknown.message) from unknown
-            response, self.revision = result.answers[0], result.revision
-        seconds, microseconds = map(int, _unless_error(response).split()[2::2])
+            reply, self.revision = result.answers[0], result.revision
+        seconds, microseconds = map(int, _unless_error(reply).split()[2::2])
         self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
-        """Run commands that read, and return what `Store.ask` answers."""
+        """Run commands that read, and return what `Store.ask` returns."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
-        response, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
-        while response == block_replies.CHANGED:
-            response, _ = await self._store.ask(block, writes=False, until=until)
-        return response
+        reply, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        while reply == block_replies.CHANGED:
+            reply, _ = await self._store.ask(block, writes=False, until=until)
+        return reply
 
 
 class Pages:
@@ -125,12 +126,12 @@ class Pages:
 
     async def _ask(self, *args: bytes) -> bytes | None:
         """Return the reply to a command. Returns None if it is too large: the next page is smaller then."""
-        response = await self._snapshot.ask(self._database, self._protocol, [args])
-        if response == block_replies.TOO_LARGE and self._count > 1:
+        reply = await self._snapshot.ask(self._database, self._protocol, [args])
+        if reply == block_replies.TOO_LARGE and self._count > 1:
             self._count //= 2
             return None
         self._count = min(COUNT_MAX, self._count + 1 + self._count // 16)
-        return _unless_error(response)
+        return _unless_error(reply)
 
 
 def _page(array: bytes) -> Page:
@@ -138,9 +139,9 @@ def _page(array: bytes) -> Page:
     return int(head[1:]), elements
 
 
-def _unless_error(response: bytes) -> bytes:
-    """Return the response of the store. Raises `CommandError` if it is an error."""
-    reply = refusal(response) if response[:1].isalpha() else response
+def _unless_error(block_reply: bytes) -> bytes:
+    """Return the reply of the store. Raises `CommandError` if it is an error."""
+    reply = refusal(block_reply) if block_reply[:1].isalpha() else block_reply
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))
     return reply

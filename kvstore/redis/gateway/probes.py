@@ -1,6 +1,6 @@
 """The http listener of a gateway, for the probes of an orchestrator, and for Prometheus.
 
-- `/livez`: 200 while this process answers. If there is no response, restart it.
+- `/livez`: 200 while this process responds. If there is no response, restart it.
 - `/readyz`: 200 while the gateway can use its cluster. Otherwise 503, and clients should use another gateway.
 - `/metrics`: how much time each access key has used, and how long it has waited for that (`TimeShares`).
 
@@ -38,7 +38,7 @@ class Probes:
     def accept(self) -> asyncio.Protocol:
         return _Probe(self)
 
-    def answer(self, request: bytes) -> bytes:
+    def respond(self, request: bytes) -> bytes:
         """Return the response to the head of a request."""
         if request.startswith(b"GET /readyz ") and not self._is_ready():
             status, text = b"503 Service Unavailable", _NOT_READY
@@ -85,5 +85,5 @@ class _Probe(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._request += data
         if b"\r\n\r\n" in self._request or len(self._request) > _REQUEST_BYTES_MAX:
-            self._transport.write(self._probes.answer(self._request))
+            self._transport.write(self._probes.respond(self._request))
             self._transport.close()

@@ -1,4 +1,4 @@
-"""Cuts bytes into the replies that they are."""
+"""Splits a stream of bytes into single replies."""
 
 from __future__ import annotations
 

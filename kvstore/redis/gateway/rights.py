@@ -1,4 +1,4 @@
-"""The rights that a client needs for the commands that the gateway answers itself.
+"""The rights that a client needs for the commands that the gateway handles itself.
 
 Each handler declares one for its command, or for each subcommand (`connection.py`). The gateway does not know the
 rights of an access key. It asks the cluster, with that key, before the handler runs.
@@ -45,14 +45,14 @@ def is_granted(right: Right, store: Store) -> bool:
 
 async def check(right: Right, store: Store, until: float) -> None:
     """Return if the clients of a store have a right. Raises `CommandError` or `KvError` if they lack it, or if the
-    cluster has not answered at `until`, a time of the loop."""
+    cluster has not replied at `until`, a time of the loop."""
     now = asyncio.get_running_loop().time()
     if is_granted(right, store):
         return
     if right is Right.REDIS:
-        response, _ = await store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
-        if response[:1] != b"+":
-            raise CommandError(decoded((refusal(response) if response[:1].isalpha() else response)[1:].rstrip()))
+        reply, _ = await store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
+        if reply[:1] != b"+":
+            raise CommandError(decoded((refusal(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
         store.uses_redis_until = now + _CONFIRMED_S
     elif right is Right.MESSAGES:
         try:

@@ -1,19 +1,20 @@
 """Sends commands to the cluster, and hands out the replies.
 
-All blocks of commands that wait in one turn of the loop travel in one request: the writes in one, and the reads in
-another. While `UNDER_WAY_MAX` requests of a kind are unanswered, further blocks wait, and the next request has more of
+All blocks of commands that wait in one iteration of the loop travel in one request: the writes in one, and the reads in
+another. While `UNDER_WAY_MAX` requests of a kind are in flight, further blocks wait, and the next request has more of
 them. So the gateway works least for each command when it is busiest.
 
-If a block writes a key during the turn of a script (`contention.py`), the leader defers it. The writes of this key then
-get a lane of their own, whose requests wait at the leader. So the commands of other clients do not wait behind them.
+If a block writes a key on which a script holds a write intent (`contention.py`), the leader defers it. The writes of
+this key then get a lane of their own, whose requests wait at the leader. So the commands of other clients do not wait
+behind them.
 
-Each block gets exactly one response, before its client gives up (`until`). Otherwise, the client would send a write
-again that still takes effect:
+Each block gets exactly one reply, before its client gives up (`until`). Otherwise, the client would retry a write
+that still takes effect:
 
 | the store | the client gets |
 |---|---|
 | has run the block | its replies |
-| surely did not run it, and may do so later | `LOADING`: Redis's clients try again (but see `Connection.told`) |
+| surely did not run it, and may do so later | `LOADING`: Redis's clients retry (but see `Connection.told`) |
 | is healthy, but the block has used up its time in the gateway | `ERR not run`, with the cause |
 | may have run it, and nobody knows | `ERR outcome unknown` |
 """
@@ -42,7 +43,7 @@ from kvstore.redis.reply import error
 from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
 
-# Redis's clients give up after 5 s, and some then send a write again.
+# Redis's clients give up after 5 s, and some then retry a write.
 TIMEOUT_S = 4.5
 # A block that has less time left is not sent. Its outcome might stay unknown.
 LEFT_MIN_S = 0.5
@@ -61,14 +62,14 @@ WAITING_MAX = 100_000
 _KEY_LANES_MAX = 64
 # After this time, a key has to be deferred again to get a lane. That costs its writers one more round trip.
 _KEY_LANE_S = 1.0
-# The first keys of a block choose its lane. If a later one has a turn, the leader says so.
+# The first keys of a block choose its lane. If a later one has an intent, the leader says so.
 _LOOKED_AT_MAX = 8
 
-Answered = Callable[[bytes, int], object]
-"""Gets the replies, and a revision: whatever has changed since them is newer. If the store did not answer, that is
+OnReply = Callable[[bytes, int], object]
+"""Gets the replies, and a revision: whatever has changed since them is newer. If the store did not reply, that is
 `NO_REVISION`, and there is one error."""
 Late = Callable[[bytes | None], object]
-"""May be called after `ERR outcome unknown`, if the store answers again soon: with the replies, or with None if the
+"""May be called after `ERR outcome unknown`, if the store replies again soon: with the replies, or with None if the
 block has not run."""
 NO_REVISION = -1
 # Clients without a password are the user `default`, but an access key may have that name too. None has this one.
@@ -91,7 +92,7 @@ class GatewayBusy(Unavailable):
 
 
 class Counts(Struct, frozen=True):
-    """The response of the store to `block_replies.STATISTICS`, at the time `at` of `Backend.now`."""
+    """The reply of the store to `block_replies.STATISTICS`, at the time `at` of `Backend.now`."""
 
     size_bytes: int | None
     databases: list[list[int]]
@@ -99,14 +100,14 @@ class Counts(Struct, frozen=True):
 
 
 class Waiting:
-    """A block that waits for its response. `needs_log` is true if it has to go through the log, as all writes have to.
-    If `may_wait` is false, it does not wait for a turn, and gets `block_replies.DEFERRED` instead."""
+    """A block that waits for its reply. `needs_log` is true if it has to go through the log, as all writes have to.
+    If `may_wait` is false, it does not wait for an intent, and gets `block_replies.DEFERRED` instead."""
 
-    __slots__ = ("answered", "block", "may_wait", "needs_log", "on_late", "size_bytes", "until", "writes")
+    __slots__ = ("block", "may_wait", "needs_log", "on_late", "on_reply", "size_bytes", "until", "writes")
 
-    def __init__(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
+    def __init__(self, block: Block, on_reply: OnReply, *, writes: bool, size_bytes: int, until: float) -> None:
         self.block = block
-        self.answered = answered
+        self.on_reply = on_reply
         self.writes = self.needs_log = self.may_wait = writes
         self.size_bytes = size_bytes
         self.until = until
@@ -114,15 +115,15 @@ class Waiting:
 
 
 class Store:
-    """The cluster, for the clients that use one access key. They use the shares of `caller`. `account` is charged for
-    their time: the name of the key, also of an admin key."""
+    """The cluster, for the clients that use one access key. They use the fair shares of `caller`. `account` is charged
+    for their time: the name of the key, also of an admin key."""
 
     def __init__(
         self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS, account: str = LOCAL
     ) -> None:
         self.caller, self.account = caller, account
         self.matching = asyncio.Lock()
-        """Held while a channel is matched against patterns. So a key has one slice in each turn of the loop."""
+        """Held while a channel is matched against patterns. So a key has one slice in each iteration of the loop."""
         self.client = client
         self.root = root
         self.chance = chance
@@ -140,71 +141,73 @@ class Store:
     def run(
         self,
         block: Block,
-        answered: Answered,
+        on_reply: OnReply,
         *,
         writes: bool,
         size_bytes: int,
         until: float,
         on_late: Late | None = None,
     ) -> None:
-        """Run a block. `answered` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has
+        """Run a block. `on_reply` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has
         changed.
 
-        `until` is the time of the loop at which the response has to be there.
+        `until` is the time of the loop at which the reply has to be there.
         """
-        waiting = Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until)
+        waiting = Waiting(block, on_reply, writes=writes, size_bytes=size_bytes, until=until)
         waiting.on_late = on_late
         self._add(waiting)
 
     async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
         """Run a block, and return what `run` tells. If this is cancelled, the block may still take effect."""
-        waiting, answered = _awaited(block, writes, until)
+        waiting, replied = _awaited(block, writes, until)
         self._add(waiting)
-        return await answered
+        return await replied
 
-    async def read_in(self, turn: WriteIntent, block: Block, until: float) -> bytes:
-        """Return the response to a block that reads, like `ask`. During a turn, it comes sooner, but may be old."""
-        waiting, answered = _awaited(block, False, until)
-        (_Lane(self, writes=False, turn=turn) if turn.keys else self._reads).add(waiting)
-        return (await answered)[0]
+    async def read_in(self, intent: WriteIntent, block: Block, until: float) -> bytes:
+        """Return the reply to a block that reads, like `ask`. Under an intent, it is faster, but may be stale."""
+        waiting, replied = _awaited(block, False, until)
+        (_Lane(self, writes=False, intent=intent) if intent.keys else self._reads).add(waiting)
+        return (await replied)[0]
 
-    async def commit(self, block: Block, turn: WriteIntent, until: float) -> tuple[bytes, int]:
-        """Run the writes of scripts like `ask`, and end their turn. Without one, they may get
+    async def commit(self, block: Block, intent: WriteIntent, until: float) -> tuple[bytes, int]:
+        """Run the writes of scripts like `ask`, and release their intent. Without one, they may get
         `block_replies.DEFERRED`."""
-        waiting, answered = _awaited(block, True, until)
+        waiting, replied = _awaited(block, True, until)
         waiting.may_wait = False
-        (_Lane(self, writes=True, turn=turn) if turn.keys else self._writes).add(waiting)
-        return await answered
+        (_Lane(self, writes=True, intent=intent) if intent.keys else self._writes).add(waiting)
+        return await replied
 
-    def settle(self, waiting: Waiting, response: bytes, revision: int) -> None:
-        """Take the response of the store to a block."""
-        if not response[:1].isalpha():
-            waiting.answered(response, revision)
-        elif response == block_replies.AGAIN:
+    def settle(self, waiting: Waiting, reply: bytes, revision: int) -> None:
+        """Take the reply of the store to a block."""
+        if not reply[:1].isalpha():
+            waiting.on_reply(reply, revision)
+        elif reply == block_replies.AGAIN:
             self._add(waiting)
-        elif response == block_replies.NEEDS_LOG:
+        elif reply == block_replies.NEEDS_LOG:
             waiting.needs_log = True
             self._add(waiting)
-        elif waiting.may_wait and response.startswith(block_replies.DEFERRED):
-            self._lane_of(response.removeprefix(block_replies.DEFERRED)).add(waiting)
+        elif waiting.may_wait and reply.startswith(block_replies.DEFERRED):
+            self._lane_of(reply.removeprefix(block_replies.DEFERRED)).add(waiting)
         else:
-            waiting.answered(response, revision)
+            waiting.on_reply(reply, revision)
 
     def fail(self, waiting: Waiting, failure: KvError, *, is_alone: bool) -> None:
         """Take the error of the request that the block was in."""
         if isinstance(failure, OutcomeUnknown) and not waiting.writes:
-            waiting.answered(loading(f"the store did not answer: {failure.message}"), NO_REVISION)
+            waiting.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
         elif not isinstance(failure, Refused) or failure.code in _NO_ACCESS_KEY:
-            waiting.answered(error_reply(failure), NO_REVISION)
+            waiting.on_reply(error_reply(failure), NO_REVISION)
         elif is_alone and failure.code in _OVER_ONE_REQUEST:
             if waiting.writes or waiting.block.watched:
                 _Upload(self, waiting).go_on()
             else:
-                waiting.answered(block_replies.TOO_LARGE, 0)
+                waiting.on_reply(block_replies.TOO_LARGE, 0)
         elif is_alone and failure.code == "range_too_large" and not waiting.needs_log:
-            waiting.answered(block_replies.TOO_LARGE, 0)  # writes have made the read too slow: it had to search history
+            waiting.on_reply(
+                block_replies.TOO_LARGE, 0
+            )  # writes have made the read too slow: it had to search old versions
         elif is_alone:
-            waiting.answered(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
+            waiting.on_reply(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run
             _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
 
@@ -229,7 +232,7 @@ class Store:
         (self._writes if waiting.needs_log else self._reads).add(waiting)
 
     def _lane_of(self, key: bytes) -> _Lane:
-        """Return the lane for the writes of a record that has a turn."""
+        """Return the lane for the writes of a record that has an intent."""
         lanes = self._key_lanes
         if key not in lanes:
             if len(lanes) >= _KEY_LANES_MAX:
@@ -240,19 +243,19 @@ class Store:
 
 
 def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio.Future[tuple[bytes, int]]]:
-    """Return a block that waits, and the future that gets its response."""
-    answered: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
+    """Return a block that waits, and the future that gets its reply."""
+    replied: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
-    def note(response: bytes, revision: int) -> None:
-        if not answered.done():
-            answered.set_result((response, revision))
+    def note(reply: bytes, revision: int) -> None:
+        if not replied.done():
+            replied.set_result((reply, revision))
 
     size_bytes = sum(map(len, chain.from_iterable(block.commands)))
-    return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), answered
+    return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), replied
 
 
 class _Upload:
-    """Sends a block in pieces, one after the other, and then has it run (`kvstore/redis/internal/uploads.py`)."""
+    """Sends a block in chunks, one after the other, and then has it run (`kvstore/redis/internal/uploads.py`)."""
 
     def __init__(self, store: Store, waiting: Waiting) -> None:
         self._store = store
@@ -260,12 +263,12 @@ class _Upload:
         self._commands = uploads.commands_for(waiting.block, b"%030x" % store.chance.getrandbits(120))
 
     def go_on(self) -> None:
-        """Send the next piece, or after the last one the block that runs them."""
+        """Send the next chunk, or after the last one the block that runs them."""
         store, waiting = self._store, self._waiting
         try:
             command = next(self._commands)
         except RequestRefused as refused:
-            waiting.answered(block_replies.REFUSED + refused.text.encode(), 0)
+            waiting.on_reply(block_replies.REFUSED + refused.text.encode(), 0)
             return
         if command[0] == UPLOADED:
             waiting.block = replace(waiting.block, commands=(command,), watched=())
@@ -275,21 +278,21 @@ class _Upload:
             block = Block(0, 2, (command,))
             store.run(block, self._stored, writes=True, size_bytes=len(command[-1]), until=waiting.until)
 
-    def _stored(self, response: bytes, revision: int) -> None:
-        if response == b":1\r\n":
+    def _stored(self, reply: bytes, revision: int) -> None:
+        if reply == b":1\r\n":
             self.go_on()
-        elif response[:1].isalpha() or response.startswith((LOADING, NOAUTH, NOT_RUN)):
-            self._waiting.answered(response, revision)
-        else:  # whatever became of the piece, the block has not run
-            self._waiting.answered(not_run("the store has got only a part of this large command in time"), NO_REVISION)
+        elif reply[:1].isalpha() or reply.startswith((LOADING, NOAUTH, NOT_RUN)):
+            self._waiting.on_reply(reply, revision)
+        else:  # whatever became of the chunk, the block has not run
+            self._waiting.on_reply(not_run("the store has got only a part of this large command in time"), NO_REVISION)
 
 
 class _Lane:
-    """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A write ends `turn`."""
+    """Blocks that write, or blocks that read. With `defers`, no request waits for an intent. A write ends `intent`."""
 
-    def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: WriteIntent | None = None) -> None:
+    def __init__(self, store: Store, *, writes: bool, defers: bool = False, intent: WriteIntent | None = None) -> None:
         self._defers = defers
-        self._turn = turn
+        self._intent = intent
         self._store = store
         self._writes = writes
         self._waiting: deque[Waiting] = deque()
@@ -298,7 +301,7 @@ class _Lane:
 
     def add(self, waiting: Waiting) -> None:
         if len(self._waiting) >= WAITING_MAX:
-            waiting.answered(not_run(f"{WAITING_MAX} commands wait in this gateway; send fewer at a time"), NO_REVISION)
+            waiting.on_reply(not_run(f"{WAITING_MAX} commands wait in this gateway; send fewer at a time"), NO_REVISION)
             return
         self._waiting.append(waiting)
         if not self._is_due and self._under_way < UNDER_WAY_MAX:
@@ -316,20 +319,20 @@ class _Lane:
             request = RunCommands(store.root, tuple([one.block for one in sent]), self._defers)
             timeout_s = min([one.until for one in sent]) - now
             try:
-                if self._turn is None:
+                if self._intent is None:
                     late = partial(_tell_late, sent) if self._writes and any(one.on_late for one in sent) else None
                     future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=late)
                 else:
-                    future = (self._turn.commit if self._writes else self._turn.read)(request, timeout_s)
+                    future = (self._intent.commit if self._writes else self._intent.read)(request, timeout_s)
             except KvError as failure:
                 for one in sent:
                     store.fail(one, failure, is_alone=len(sent) == 1)
                 continue
             self._under_way += 1
-            future.add_done_callback(partial(self._answered, sent, now, timeout_s < _HURRIED_S and not trouble))
+            future.add_done_callback(partial(self._on_reply, sent, now, timeout_s < _HURRIED_S and not trouble))
 
     def _take(self, now: float, trouble: str) -> list[Waiting]:
-        """Return the blocks of the next request. Answer those that have waited for too long."""
+        """Return the blocks of the next request. Fail those that have waited for too long."""
         waiting, taken, size_bytes = self._waiting, list[Waiting](), 0
         hurried = now + _HURRIED_S
         while waiting and len(taken) < _BLOCKS_MAX:
@@ -341,12 +344,12 @@ class _Lane:
             if one.until > now + LEFT_MIN_S:
                 taken.append(one)
             else:
-                one.answered(
+                one.on_reply(
                     loading(f"the command was not sent: {trouble}") if trouble else not_run(_USED_UP), NO_REVISION
                 )
         return taken
 
-    def _answered(
+    def _on_reply(
         self, sent: list[Waiting], sent_at: float, is_hurried: bool, future: asyncio.Future[CommandsResult]
     ) -> None:
         """`is_hurried` is true if the gateway has left the store little time for the request."""
@@ -360,15 +363,15 @@ class _Lane:
             trouble = str(failure)
         else:
             trouble = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
-        if trouble and (self._defers or not self._writes):  # the other lanes may have waited for the turn of a script
+        if trouble and (self._defers or not self._writes):  # the other lanes may have waited for the intent of a script
             store.note_trouble(trouble)
         if failure is None and not future.cancelled():
             result = future.result()
-            for place, (one, response) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
+            for place, (one, reply) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
                 later = len(sent) - place if self._writes else 0  # blocks that may have taken a revision after this one
-                store.settle(one, response, max(0, result.revision - later))
+                store.settle(one, reply, max(0, result.revision - later))
         else:
-            assert isinstance(failure, KvError), f"a call ends with an answer or a KvError, not with {failure!r}"
+            assert isinstance(failure, KvError), f"a call ends with a result or a KvError, not with {failure!r}"
             for one in sent:
                 store.fail(one, failure, is_alone=len(sent) == 1)
         if self._waiting and not self._is_due:
@@ -376,18 +379,18 @@ class _Lane:
 
 
 def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
-    """Hand out the responses to a request whose outcome was unknown."""
+    """Hand out the replies to a request whose outcome was unknown."""
     for place, one in enumerate(sent):
         if one.on_late is not None:
             has_run = result.answers and not result.answers[place][:1].isalpha()
             one.on_late(result.answers[place] if has_run else None)
 
 
-def refusal(response: bytes) -> bytes:
+def refusal(reply: bytes) -> bytes:
     """Return the reply to a client whose block got `block_replies.REFUSED` or `TOO_LARGE`."""
-    if response == block_replies.TOO_LARGE:
+    if reply == block_replies.TOO_LARGE:
         return error(f"ERR the reply is over the limit of {RESULT_BYTES_MAX} bytes; ask for less at a time")
-    return error(response.removeprefix(block_replies.REFUSED).decode())
+    return error(reply.removeprefix(block_replies.REFUSED).decode())
 
 
 def loading(why: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Lets coroutines take part in the shares of the gateway's time (`TimeShares`)."""
+"""Lets coroutines take part in the fair shares of the gateway's time (`TimeShares`)."""
 
 from __future__ import annotations
 

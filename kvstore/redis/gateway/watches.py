@@ -73,7 +73,7 @@ class Watches:
             async for event in watch:
                 watched.revision = event.revision
                 if not is_stream:
-                    next(iter(watched.waits)).wake()  # if there is more than it takes, the next one gets its turn
+                    next(iter(watched.waits)).wake()  # if there is more than it takes, the next one is woken
                     continue
                 news = None if event.record is None else news_of(event.record.value)
                 if news != watched.news:

@@ -116,5 +116,5 @@ def _entries(ask: Ask, read: Callable[[bytes], Command]) -> Iterator[list[Any]]:
 
 
 def _fields(reply: list[Any]) -> dict[bytes, Any]:
-    """Return names and values, which come in turns, as a dict."""
+    """Return names and values, which alternate, as a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))

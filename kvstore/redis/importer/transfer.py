@@ -30,9 +30,9 @@ T = TypeVar("T")
 UNFINISHED = b"\0import"
 # The longest strings have 1 MiB, so a page of them takes some hundred MB here.
 _KEYS_MAX = 250
-_RESPONSE_S = 30.0
+_REPLY_S = 30.0
 # A gateway is unavailable for some seconds if the leader of the cluster dies, or if somebody starts it again.
-_AWAY_MAX_S = 60.0
+_UNAVAILABLE_MAX_S = 60.0
 _PAUSE_S = 0.5
 _ATTEMPTS_MAX = 10
 
@@ -47,8 +47,8 @@ class Server:
             url,
             db=database,
             protocol=2,  # Redis 5 does not know version 3
-            retry=Retry(NoBackoff(), 0),  # `Transfer` knows better what can be repeated
-            socket_timeout=_RESPONSE_S,
+            retry=Retry(NoBackoff(), 0),  # `Transfer` knows better what can be retried
+            socket_timeout=_REPLY_S,
         )
         # They would drop digits of scores, and fields that an entry of a stream has twice.
         self._client.response_callbacks.clear()
@@ -147,7 +147,7 @@ class Transfer:
                 self._count(key, [reply])
 
     def _surely(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Return the result of `work`. If a connection fails, wait until both servers answer, and call it again."""
+        """Return the result of `work`. If a connection fails, wait until both servers reply, and call it again."""
         self._is_repeated = False
         for _ in range(_ATTEMPTS_MAX):
             try:
@@ -166,8 +166,8 @@ class Transfer:
         return self._replaces or self._is_repeated
 
     def _wait(self) -> None:
-        """Return as soon as both servers answer. Raises the last error if that takes too long."""
-        until = time.monotonic() + _AWAY_MAX_S
+        """Return as soon as both servers reply. Raises the last error if that takes too long."""
+        until = time.monotonic() + _UNAVAILABLE_MAX_S
         while True:
             try:
                 for server in (self._source, self._target):

@@ -1,20 +1,20 @@
-"""Blocks that are too large for one request. The gateway uploads such a block in pieces, and then has it run.
+"""Blocks that are too large for one request. The gateway uploads such a block in chunks, and then has it run.
 
-So no frame and no log entry is larger for them, and the requests of others go between the pieces. The block still runs
+So no frame and no log entry is larger for them, and the requests of others go between the chunks. The block still runs
 as a whole, at one moment. `kvstore/redis/node/commands.py` takes two commands for this. Each is alone in its block:
 
 | command | does |
 |---|---|
-| `_UPLOAD name number piece` | stores a piece. Pieces count from 0. Returns 1, or 0 if those before it are gone |
-| `_UPLOADED name digest` | deletes the pieces, and runs their commands in its own place, with their watched keys |
+| `_UPLOAD name number chunk` | stores a chunk. Chunks count from 0. Returns 1, or 0 if those before it are gone |
+| `_UPLOADED name digest` | deletes the chunks, and runs their commands in its own place, with their watched keys |
 
-The pieces are the members of a key in a database that no client can select. Its name begins with the number of the
+The chunks are the members of a key in a database that no client can select. Its name begins with the number of the
 access key, so no other key can use it. It has a time to live, so it goes even if its gateway dies. `digest` is the
-SHA-256 of all pieces. So a block never runs in part, nor with commands that somebody has put into its records.
+SHA-256 of all chunks. So a block never runs in part, nor with commands that somebody has put into its records.
 
 The first byte of `name` tells the quota whether the commands add or free records. If that is false, they do not run.
 
-Together, the pieces are a stream of frames (`codec.py`). Each frame is a short list of arguments and watched keys. A
+Together, the chunks are a stream of frames (`codec.py`). Each frame is a short list of arguments and watched keys. A
 null ends a command. So a node decodes a block of any size in short steps.
 """
 
@@ -50,10 +50,10 @@ GONE = "ERR not run: the store has got only a part of this large command in time
 _DATABASE = -1
 # Much longer than a gateway waits for a block.
 _LIFE_MS = 30_000
-# A log entry with a piece is sent and synced in a few milliseconds.
-_PIECE_BYTES = 512 * 1024
+# A log entry with a chunk is sent and synced in a few milliseconds.
+_CHUNK_BYTES = 512 * 1024
 # An argument takes up to 5 bytes more in a frame. A watched key takes up to 16.
-_PIECES_MAX = (BLOCK_BYTES_MAX + 8 * BLOCK_ARGUMENTS_MAX) // _PIECE_BYTES
+_CHUNKS_MAX = (BLOCK_BYTES_MAX + 8 * BLOCK_ARGUMENTS_MAX) // _CHUNK_BYTES
 # A frame ends with the item that reaches one of these limits. It is decoded in less than a millisecond.
 _FRAME_ITEMS, _FRAME_BYTES = 4096, 256 * 1024
 _ITEMS_PER_US, _BYTES_PER_US, _HASHED_BYTES_PER_US = 8, 512, 512
@@ -70,9 +70,9 @@ def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
     Raises `RequestRefused` before the first one if the block is too large.
     """
     name, digest = _mark_of({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
-    for number, piece in enumerate(_pieces(block)):
-        digest.update(piece)
-        yield UPLOAD, name, b"%d" % number, piece
+    for number, chunk in enumerate(_chunks(block)):
+        digest.update(chunk)
+        yield UPLOAD, name, b"%d" % number, chunk
     yield UPLOADED, name, digest.digest()
 
 
@@ -84,7 +84,7 @@ def _mark_of(names: Iterable[bytes]) -> bytes:
     return ALSO_FREES if (False, True) in kinds else ONLY_ADDS
 
 
-def _pieces(block: Block) -> Iterator[bytes]:
+def _chunks(block: Block) -> Iterator[bytes]:
     sizes = [*map(len, chain.from_iterable(block.commands)), *[len(one.key) for one in block.watched]]
     if len(block.commands) > BLOCK_COMMANDS_MAX or len(sizes) > BLOCK_ARGUMENTS_MAX or sum(sizes) > BLOCK_BYTES_MAX:
         raise RequestRefused(TOO_LARGE)
@@ -94,9 +94,9 @@ def _pieces(block: Block) -> Iterator[bytes]:
     for items in _frames(block):
         body = msgspec.msgpack.encode(items)
         stream += len(body).to_bytes(4, "big") + body
-        while len(stream) > _PIECE_BYTES:
-            yield stream[:_PIECE_BYTES]
-            stream = stream[_PIECE_BYTES:]
+        while len(stream) > _CHUNK_BYTES:
+            yield stream[:_CHUNK_BYTES]
+            stream = stream[_CHUNK_BYTES:]
     yield stream
 
 
@@ -118,15 +118,15 @@ def _frames(block: Block) -> Iterator[list[_Item]]:
     yield items
 
 
-def add(shared: Shared, owner: int, name: bytes, number: int, piece: bytes) -> bool:
-    """Store a piece. Returns False if the pieces before it are gone. Raises `RequestRefused`."""
-    if number >= _PIECES_MAX or len(piece) > _PIECE_BYTES:
+def add(shared: Shared, owner: int, name: bytes, number: int, chunk: bytes) -> bool:
+    """Store a chunk. Returns False if the chunks before it are gone. Raises `RequestRefused`."""
+    if number >= _CHUNKS_MAX or len(chunk) > _CHUNK_BYTES:
         raise RequestRefused(TOO_LARGE)
     db, name = shared.database(_DATABASE), _key_name(owner, name)
     key = db.find(name) if number else db.replace(name, Kind.HASH)
     if key is None or key.table.count != number:
         return False
-    key.table.put(number.to_bytes(2, "big"), piece)
+    key.table.put(number.to_bytes(2, "big"), chunk)
     key.expire_at(key.deadline_ms or shared.now_ms + _LIFE_MS)
     db.save()
     return True
@@ -138,11 +138,11 @@ def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -
     key = db.find(_key_name(owner, name))
     if key is None:
         raise RequestRefused(GONE)
-    pieces, found = deque[bytes](), sha256()
-    for _, piece in key.table.scan():
-        work.spend(len(piece) // _HASHED_BYTES_PER_US)
-        found.update(piece)
-        pieces.append(piece)
+    chunks, found = deque[bytes](), sha256()
+    for _, chunk in key.table.scan():
+        work.spend(len(chunk) // _HASHED_BYTES_PER_US)
+        found.update(chunk)
+        chunks.append(chunk)
     if found.digest() != digest:
         raise RequestRefused(GONE)
     commands: list[tuple[bytes, ...]] = []
@@ -150,7 +150,7 @@ def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -
     args: list[bytes] = []
     names: set[bytes] = set()
     reader, count = FrameReader(), 0
-    for body in chain.from_iterable(reader.feed(pieces.popleft()) for _ in range(len(pieces))):
+    for body in chain.from_iterable(reader.feed(chunks.popleft()) for _ in range(len(chunks))):
         items = _decode(body)
         count += len(items)
         work.spend(2 + len(items) // _ITEMS_PER_US + len(body) // _BYTES_PER_US)

@@ -48,7 +48,7 @@ class RedisClock:
         now_ms = max(low_ms, steady_ms)
         if self._applied.is_sure:
             return now_ms if high_ms - now_ms <= DOUBT_MS_MAX else None
-        # The leader was in doubt, so this node may be too. But it may reach other clocks, so it takes no leap alone.
+        # The leader was uncertain, so this node may be too. But it may reach other clocks, so it takes no leap alone.
         return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:

@@ -47,7 +47,7 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
 # A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
-_RESPONSE_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
+_REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
 _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
@@ -141,37 +141,37 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         try:
             view.budget.work.spend(_BLOCK_US)
             if block.commands and block.commands[0][0] in _OF_BLOCKS:
-                response = _run_large(view, records, request.root, block, rights, moment)
+                reply = _run_large(view, records, request.root, block, rights, moment)
             else:
-                response = _run_block(view, records, request.root, block, rights, moment)
+                reply = _run_block(view, records, request.root, block, rights, moment)
         except TimeNotCommitted:
-            response = block_replies.NEEDS_LOG
+            reply = block_replies.NEEDS_LOG
         except ReplyTooLarge:
-            response = block_replies.TOO_LARGE
-            size_bytes += _RESPONSE_BYTES_MAX  # the work was done
+            reply = block_replies.TOO_LARGE
+            size_bytes += _REPLY_BYTES_MAX  # the work was done
         except TooMuchWork:
-            response = _OVER_WORK_LIMIT
+            reply = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
-                response = block_replies.AGAIN
+                reply = block_replies.AGAIN
             elif not moment.writes:  # the gateway can read it in parts
-                response = block_replies.TOO_LARGE
+                reply = block_replies.TOO_LARGE
         except RequestRefused as error:
-            response = block_replies.REFUSED + error.text.encode()
+            reply = block_replies.REFUSED + error.text.encode()
         except Refused as refusal:
             if refusal.code == "range_too_large" and not moment.writes:
-                response = block_replies.TOO_LARGE
+                reply = block_replies.TOO_LARGE
             else:
-                response = block_replies.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
+                reply = block_replies.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
         except Unavailable:  # the entry has no budget left
-            response = block_replies.AGAIN
+            reply = block_replies.AGAIN
         except (OSError, MemoryError, KvError):
             raise  # the machine or its disk fails, and another replica may do better
         except Exception:
             # Any client with the right to write may put anything into these records. It must not stop the nodes.
-            response = _DAMAGED
+            reply = _DAMAGED
         records.close()
-        results.append(response)
-        size_bytes += len(response)
+        results.append(reply)
+        size_bytes += len(reply)
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
 
 
@@ -196,9 +196,9 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
                 view.go_to(present)
         case (model.AT, _) if moment.writes:
             return block_replies.CHANGED
-        case (registry.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
+        case (registry.UPLOAD, name, number, chunk) if moment.writes and number[:9].isdigit():
             shared = _for_uploads(records, root, rights, moment)
-            is_added = uploads.add(shared, rights.number, name, int(number[:9]), piece)
+            is_added = uploads.add(shared, rights.number, name, int(number[:9]), chunk)
             records.finish()
             return b":%d\r\n" % is_added
         case (registry.UPLOADED, name, digest) if moment.writes:
@@ -245,7 +245,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         _check_rights(rights, root, block, records.work, writes=moment.writes)
     if not (block.commands or block.watched):
         return b""
-    # A page of a long read brings its time. The log could not answer it anyway.
+    # A page of a long read brings its time. The log could not serve it anyway.
     present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
     if present_ms is None:
         raise TimeNotCommitted
@@ -289,13 +289,13 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
-        deque(replies, 0)  # the script has them already, and they may be larger than a response
-        response = b""
+        deque(replies, 0)  # the script has them already, and they may be larger than a reply
+        reply = b""
     else:
-        response = encode_all(replies, block.protocol, _RESPONSE_BYTES_MAX)
-    records.work.spend(len(response) // _REPLY_BYTES_PER_US)
+        reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
+    records.work.spend(len(reply) // _REPLY_BYTES_PER_US)
     records.finish()
-    return response
+    return reply
 
 
 def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:

@@ -67,7 +67,7 @@ def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:
 
 
 def shown(counts: RedisCounts, rights: Rights) -> bytes:
-    """Return the response to `block_replies.STATISTICS`, with only what the client could count itself."""
+    """Return the reply to `block_replies.STATISTICS`, with only what the client could count itself."""
 
     def may_read(prefix: bytes) -> bool:
         return rights.is_admin or rights.reads.hold(prefix, prefix_end(prefix))

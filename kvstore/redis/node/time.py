@@ -6,8 +6,8 @@ log entry brings the bounds of the real time that the clocks of a majority confi
 - Redis time leaps forward to the lower bound, and never goes back.
 - Otherwise it advances with the leader's monotonic clock, 1 % slower. So keys still expire if most clocks are behind.
 - If the upper bound is near, the time is *sure*. A time to live then counts from the upper bound.
-- Otherwise the real time may be much later, and Redis time may leap when more clocks answer. `leapt_ms` is the sum of
-  such leaps. A key that gets its deadline meanwhile notes this sum, and later leaps move its deadline as well.
+- Otherwise the real time may be much later, and Redis time may leap when more clocks are heard. `leapt_ms` is the sum
+  of such leaps. A key that gets its deadline meanwhile notes this sum, and later leaps move its deadline as well.
 
 Until the first entry with bounds, Redis time is log time, and is not sure. So the same rule moves the deadlines of the
 keys that were written before it.
@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from kvstore.protocol.codec import ClockStamp
 
-# Bounds that are further apart leave the time in doubt. A key may live longer by this time.
+# Bounds that are further apart leave the time uncertain. A key may live longer by this time.
 DOUBT_MS_MAX = 500
 
 

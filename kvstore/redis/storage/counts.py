@@ -1,7 +1,7 @@
 """An index of counts over the names of a large table. It finds the rank of a name, and the name at a rank, in O(log n).
 
 The names are divided into *buckets* of neighbours. The index knows where each bucket starts and how many names it has,
-but not the names. To answer, it adds up the buckets before one, and reads a part of that bucket from the table.
+but not the names. To find a rank, it adds up the buckets before one, and reads a part of that bucket from the table.
 
 The buckets are the leaves of a B-tree with counts. Its root is in the key's own record. Each other node is a record
 among those of the members: `NODE` + its number. A change of a name writes one node for each level below the root: none

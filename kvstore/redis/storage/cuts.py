@@ -104,10 +104,10 @@ class Cuts:
 
     def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield the names in `[start, end)` with the values of their records, in order."""
-        for tag, low, high in self._pieces(start, end, reverse):
+        for tag, low, high in self._segments(start, end, reverse):
             yield from self._scan(tag, low, high, reverse)
 
-    def _pieces(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes, bytes]]:
+    def _segments(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Yield the tag, the start and the end of what each part has of a range."""
         starts = self.parts.starts
         met = range(bisect_right(starts, start, 1) - 1, bisect_left(starts, end))
@@ -127,7 +127,7 @@ class Cuts:
 
     def discard(self, start: bytes, end: bytes, linked: Linked, links: bytes) -> None:
         """Let the sweep delete the records with names in `[start, end)`. They stay in sight until then."""
-        for tag, low, high in self._pieces(start, end):
+        for tag, low, high in self._segments(start, end):
             if (first := next(self._scan(tag, low, high), None)) is not None:
                 garbage = Garbage(tag, first[0], high, linked, links, self.tag(links))
                 self._view.put(self._garbage_prefix + self._next_number(), encode_garbage(garbage))

@@ -247,8 +247,8 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
 
 
 def _count_smaller_side(key: Key, start: bytes, end: bytes) -> int:
-    """Do what `count_between` does, for a set whose index is not ready. Read the members in the range and the others by
-    turns, until one side ends. So an old set of any size can be cut down to a few members."""
+    """Do what `count_between` does, for a set whose index is not ready. Read the members in the range and the others
+    alternately, until one side ends. So an old set of any size can be cut down to a few members."""
     others = chain(scan(key, end=start), scan(key, end))
     size = 0
     for _ in scan(key, start, end):

@@ -39,7 +39,7 @@ _GONE_MAX = 100
 ENTRIES_BYTES_MAX = RESULT_BYTES_MAX - 64 * 1024
 
 Entry = tuple[bytes, list[bytes]]
-"""An id, and the fields and values by turns."""
+"""An id, and alternating fields and values."""
 
 encode = msgspec.msgpack.Encoder().encode
 _decode_fields = msgspec.msgpack.Decoder(list[bytes]).decode

@@ -217,7 +217,7 @@ async def test_the_response_of_another_node_at_a_members_address_does_not_count(
     error = found.replicas[2].error
     assert error is not None
     assert error.code == "wrong_node"
-    assert "another node, n1, answers at n3" in error.message
+    assert "another node, n1, responds at n3" in error.message
     assert not found.agree
 
 

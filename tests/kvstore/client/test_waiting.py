@@ -238,7 +238,7 @@ def test_a_granted_lease_is_kept_through_an_outage_until_it_may_have_ended(store
     store.is_down = True
     store.time.advance(90.0)
     with pytest.raises(
-        Unavailable, match=r"lease 7 was answered for its whole time to live, 60 s.*no node knows a leader"
+        Unavailable, match=r"lease 7 succeeded within its whole time to live, 60 s.*no node knows a leader"
     ):
         keeping.result()
 

@@ -62,7 +62,7 @@ class Setup:
             unpark=self.parked.remove,
             next_id=lambda: next(ids),
             failed=lambda _link, code, _hint: self.failed.append(code),
-            why_parked=lambda _route: SimpleNamespace(text="nobody is there"),
+            why_waiting=lambda _route: SimpleNamespace(text="nobody is there"),
         )
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._wrong)
         what = What(b"k", None, from_revision, False, True, True, future)
@@ -307,7 +307,7 @@ async def test_an_unexpected_answer_ends_the_watch(stood: bool, answer: codec.Se
     receivers.deliver(answer)
     assert setup.links[0].closed
     setup.time.advance(10 * TIMEOUT_S)
-    with pytest.raises(InternalError, match="n1 answered a watch with"):
+    with pytest.raises(InternalError, match="n1 responded to a watch with"):
         await anext(Watch(setup.stream, False))
     assert setup.parked == []
 

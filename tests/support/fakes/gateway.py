@@ -24,7 +24,7 @@ from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Outcome, Question, Task, carry_out
-from kvstore.redis.gateway.scripts.sandbox import Answer, Sandboxes
+from kvstore.redis.gateway.scripts.sandbox import AskGateway, Sandboxes
 
 # A simulated second may take many real ones, and a script must not end because of that.
 _SCRIPT_SECONDS_MAX = 3600.0
@@ -44,7 +44,7 @@ class OwnSandbox:
 
     async def start(self) -> None: ...
 
-    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+    async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
         stack = greenlet(carry_out)
         try:
             report: Outcome | Question = stack.switch(

@@ -1,7 +1,7 @@
 """Commands that wait until there is something to return, such as BLPOP and XREAD with BLOCK.
 
 The command runs on the store as if it did not wait. If it returns null, the client waits here for a change of one of
-its keys, and the command runs again. Clients that wait for the same key get their turn in the order in which they came.
+its keys, and the command runs again. Clients that wait for the same key are served in FIFO order.
 
 A client may give up while the store takes something for it, or get `ERR outcome unknown` because the store is slow. As
 it can never get what was taken, that goes back to where it was.
@@ -105,11 +105,11 @@ class _Wait:
         self._end = error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if why == "error" else b""
         if not self._is_trying:  # otherwise it may still get something, which must not be lost
             self._connection.began_at = self._connection.backend.now()
-            self._connection.answer(self._over(self._end or self._null))
+            self._connection.send_reply(self._over(self._end or self._null))
 
 
 def _put_back(store: Store, block: Block) -> None:
-    """Run the block that undoes an attempt. Repeat it as long as it surely has not run."""
+    """Run the block that undoes an attempt. Retry it as long as it surely has not run."""
     loop = asyncio.get_running_loop()
 
     def done(reply: bytes | None, _revision: int = NO_REVISION) -> None:

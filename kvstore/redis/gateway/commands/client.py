@@ -278,7 +278,7 @@ def _set_info(connection: Connection, args: Command) -> str:
 
 
 def _set_no_evict(connection: Connection, args: Command) -> str:
-    """Do nothing: a client cannot keep more than its share of the memory."""
+    """Do nothing: a client cannot keep more than its fair share of the memory."""
     if args[0].upper() not in (b"ON", b"OFF"):
         raise syntax_error()
     return "OK"

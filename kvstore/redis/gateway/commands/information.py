@@ -40,15 +40,15 @@ def info(connection: Connection, args: Command) -> bytes | None:
 
 
 async def read_counts(connection: Connection) -> None:
-    """Ask the store for `Store.counts`. If it cannot answer, the last ones stay, and INFO shows their age."""
+    """Ask the store for `Store.counts`. If it is unavailable, the last ones stay, and INFO shows their age."""
     store = connection.store
-    response, revision = await store.ask(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
-    if response[:1] == b"*":
+    reply, revision = await store.ask(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
+    if reply[:1] == b"*":
         reader = hiredis.Reader()
-        reader.feed(response)
+        reader.feed(reply)
         size_bytes, databases = reader.gets()
         store.counts = Counts(size_bytes, databases, connection.backend.now())
-    elif revision != NO_REVISION or response.startswith(NOAUTH):  # no right to Redis keys
+    elif revision != NO_REVISION or reply.startswith(NOAUTH):  # no right to Redis keys
         store.counts = None
 
 
@@ -298,7 +298,8 @@ def command(connection: Connection, args: Command) -> bytes:
 
 @handler("WAIT", 3, Right.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
-    """Returns how many other nodes surely have all writes of the client: a write is answered when a majority has it."""
+    """Returns how many other nodes surely have all writes of the client: a write is acknowledged when a majority has
+    it."""
     return connection.encode(connection.backend.replicas)
 
 
@@ -332,8 +333,8 @@ def lastsave(connection: Connection, args: Command) -> bytes:
     is_local=True,
 )
 def sentinel(connection: Connection, args: Command) -> bytes:
-    """Answer as a Sentinel whose only master is this gateway. So a client can name the active gateway and the standby
-    as its Sentinels, and uses the first one that answers."""
+    """Reply as a Sentinel whose only master is this gateway. So a client can name the active gateway and the standby
+    as its Sentinels, and uses the first one that replies."""
     what = args[1].upper()
     host, _, port = connection.local_address.rpartition(":")
     host = host.strip("[]")

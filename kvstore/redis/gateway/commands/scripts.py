@@ -36,7 +36,7 @@ def run_script(connection: Connection, args: Command) -> bytes | None:
 
 
 def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) -> None:
-    """Run a script or function, together with those that follow it in the client's pipeline, and answer."""
+    """Run a script or function, together with those that follow it in the client's pipeline, and reply."""
     pipeline = _Pipeline(connection)
     connection.run_in_sandbox(
         ScriptRun(
@@ -44,7 +44,7 @@ def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) ->
             connection.protocol,
             [command],
             keys,
-            pipeline.answered,
+            pipeline.on_reply,
             connection.until,
             pipeline=pipeline,
         )
@@ -65,11 +65,11 @@ class _Pipeline:
         self._connection.put_back()
         self.parts = []
 
-    def answered(self, response: bytes, revision: int) -> None:
+    def on_reply(self, reply: bytes, revision: int) -> None:
         if revision == NO_REVISION:  # the same error for each of them
-            self._connection.answer(self._connection.told(response) * (1 + len(self.parts)))
+            self._connection.send_reply(self._connection.told(reply) * (1 + len(self.parts)))
         else:
-            self._connection.respond_at(response, revision)
+            self._connection.reply_at(reply, revision)
 
     def _part_of(self, args: Command) -> Part | None:
         """Return a command as a sandbox gets it, or None if it has to run by itself."""

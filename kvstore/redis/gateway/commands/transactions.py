@@ -101,7 +101,7 @@ class _Execution:
         self._connection = connection
         self._commands = commands
         self._watched = watched
-        # The others are answered here, when the store has run these.
+        # The others are handled here, when the store has run these.
         self._stored = [args for args in commands if not _is_local(args)]
 
     def begin(self) -> None:
@@ -113,7 +113,7 @@ class _Execution:
         writes = any(COMMANDS[name].writes for name in names)
         block = Block(connection.database, connection.protocol, tuple(map(tuple, stored)), self._watched)
         size_bytes = sum([len(argument) for args in stored for argument in args])
-        connection.store.run(block, self._answered, writes=writes, size_bytes=size_bytes, until=connection.until)
+        connection.store.run(block, self._on_reply, writes=writes, size_bytes=size_bytes, until=connection.until)
 
     def _run_in_sandbox(self) -> None:
         """Run the transaction here, because it has scripts, or replies that are too large for one request."""
@@ -127,48 +127,48 @@ class _Execution:
                 keys += keys_of(args) if name in RUN_LUA else COMMANDS[name].keys.of(args)
             until = connection.until
             script_run = ScriptRun(
-                connection.database, connection.protocol, commands, keys, self._answered, until, self._watched
+                connection.database, connection.protocol, commands, keys, self._on_reply, until, self._watched
             )
             connection.run_in_sandbox(script_run)
 
         connection.work(run())
 
-    def _answered(self, response: bytes, revision: int) -> None:
+    def _on_reply(self, reply: bytes, revision: int) -> None:
         connection = self._connection
 
         async def after_counts() -> None:
             await read_counts(connection)
-            self._finish(response, revision)
+            self._finish(reply, revision)
 
         if len(self._stored) != len(self._commands) and any(args[0].upper() == b"INFO" for args in self._commands):
             connection.work(after_counts())
         else:
-            self._finish(response, revision)
+            self._finish(reply, revision)
 
-    def _finish(self, response: bytes, revision: int) -> None:
+    def _finish(self, block_reply: bytes, revision: int) -> None:
         connection = self._connection
-        if response == block_replies.CHANGED:
+        if block_reply == block_replies.CHANGED:
             reply = connection.encode(NO_LIST)
-        elif response == block_replies.TOO_LARGE:
+        elif block_reply == block_replies.TOO_LARGE:
             self._run_in_sandbox()
             return
-        elif response[:1].isalpha():
-            reply = refusal(response)
+        elif block_reply[:1].isalpha():
+            reply = refusal(block_reply)
         elif revision == NO_REVISION:
-            reply = connection.told(response)
+            reply = connection.told(block_reply)
         else:
             if len(self._stored) != len(self._commands):
-                response = self._with_local(split(response))
-            connection.statistics.count_errors(self._commands, response)
-            reply = b"*%d\r\n%b" % (len(self._commands), response)
+                block_reply = self._with_local(split(block_reply))
+            connection.statistics.count_errors(self._commands, block_reply)
+            reply = b"*%d\r\n%b" % (len(self._commands), block_reply)
             for args in self._commands:
                 if args[0].upper() == b"SELECT":
                     with suppress(CommandError):  # the client gets this error as the reply to the command
                         connection.select(args[1])
-        connection.answer(reply)
+        connection.send_reply(reply)
 
     def _with_local(self, stored: list[bytes]) -> bytes:
-        """Return all replies in order: those of the store, and those that are answered here."""
+        """Return all replies in order: those of the store, and those that are handled here."""
         replies, rest, local_bytes = [], iter(stored), 0
         for args in self._commands:
             if not _is_local(args):

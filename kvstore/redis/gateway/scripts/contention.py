@@ -1,15 +1,17 @@
-"""Sorts script runs into lines, so that scripts on contested keys take turns, and other scripts do not wait for them.
+"""Sorts script runs into *lines* (queues), so that scripts on contested keys do not delay the other scripts.
 
-A key is *contested* if a script could not commit because of it: another client had changed it, or had a turn for it.
+A key is *contested* if a script could not commit because another client had changed it, or held a write intent on it.
+Example: many scripts update `jobs`, and one loses against another gateway. From then on, all scripts that declare
+`jobs` wait in one line, which acquires a write intent on this key. A script on `cache` stays in the common line.
 
-- All runs begin in the **common line**, which takes no turns. Without contention, there is no other line.
+- All runs begin in the **common line**, which uses no write intents. Without contention, there is no other line.
 - A run that declares a contested key joins the line of this key. Keys that one run declares share a line.
 - If the contested key was not declared, nobody knows which run of the batch has read it. So each script of the batch
-  gets a line of its own. If it loses there again, that line learns the key.
-- A line that has contested keys takes a turn for them before each batch (`runner.py`).
-- If the turns of two lines have a key in common, they would wait for each other. So the two become one line.
+  gets a line of its own. If it conflicts there again, that line learns the key.
+- A line with contested keys acquires a write intent on them before each batch (`runner.py`).
+- If the intents of two lines have a key in common, the lines are merged, because they would wait for each other.
 
-If no turn was needed for `_QUIET_S`, all of this is forgotten. That also happens after `_REMEMBERED_S`, so that scripts
+If no intent was needed for `_QUIET_S`, all of this is reset. That also happens after `_REMEMBERED_S`, so that scripts
 do not stay in a line which they no longer need.
 """
 
@@ -29,15 +31,15 @@ from kvstore.protocol.intents import INTENT_KEYS_MAX
 from kvstore.protocol.model import WatchedKey
 from kvstore.redis.gateway.requests import Command
 from kvstore.redis.gateway.scripts.runs import More, Part
-from kvstore.redis.gateway.store import Answered
+from kvstore.redis.gateway.store import OnReply
 
-# To forget a key that is still contested costs one batch. A turn that is not needed costs one round trip.
+# To forget a key that is still contested costs one batch. An intent that is not needed costs one round trip.
 _QUIET_S, _REMEMBERED_S = 2.0, 30.0
 # Keys that lead to a line. With the longest names, they take 4 MiB.
 _KEYS_MAX = 1024
-# With more lines, the batches would be small, and would wait for sandboxes during their turns.
+# With more lines, the batches would be small, and would wait for sandboxes during their intents.
 _LINES_MAX = 8
-# The other half of a turn is for the keys that the runs declare.
+# The other half of an intent is for the keys that the runs declare.
 _LINE_KEYS_MAX = INTENT_KEYS_MAX // 2
 # Scripts in one batch. More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
@@ -49,7 +51,7 @@ _GROWS_S = 0.05
 class Pipeline(Protocol):
     """The scripts that a client has sent behind the one that runs. Libraries send those of many jobs on one connection.
 
-    `parts` are the ones that run with it. The response has their replies as well.
+    `parts` are the ones that run with it. The reply has their replies as well.
     """
 
     parts: list[Part]
@@ -65,7 +67,7 @@ class ScriptRun(Struct):
     """Commands of one client that run with nothing in between.
 
     Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
-    `until` is when the client has to get its response. `watched` are keys that must not have changed before.
+    `until` is when the client has to get its reply. `watched` are keys that must not have changed before.
     `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
     took.
     """
@@ -74,7 +76,7 @@ class ScriptRun(Struct):
     protocol: int
     commands: Sequence[Command]
     keys: Sequence[bytes]
-    answered: Answered
+    on_reply: OnReply
     until: float
     watched: tuple[WatchedKey, ...] = ()
     runs_alone: bool = False
@@ -103,7 +105,7 @@ class Line:
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
         self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
-        self.last_turn: frozenset[bytes] = frozenset()  # its keys
+        self.last_intent: frozenset[bytes] = frozenset()  # its keys
         self.worker: asyncio.Task[None] | None = None
 
     def take(self) -> list[ScriptRun]:
@@ -189,18 +191,18 @@ class Lines:
         return self._by_script.get(run.script, self.common)
 
     def wanted(self, line: Line) -> list[bytes]:
-        """Return the keys for the next turn of a line. The most important ones are first."""
+        """Return the keys for the next intent of a line. The most important ones are first."""
         declared = chain.from_iterable(map(self._declared, islice(line.waiting, _TOGETHER_MAX)))
         keys = list(dict.fromkeys(chain(line.contested, islice(declared, 4 * INTENT_KEYS_MAX))))
-        line.last_turn = frozenset(keys[:INTENT_KEYS_MAX])
+        line.last_intent = frozenset(keys[:INTENT_KEYS_MAX])
         for other in self._lines if line in self._lines else ():
-            if other is not line and not line.last_turn.isdisjoint(other.last_turn):
+            if other is not line and not line.last_intent.isdisjoint(other.last_intent):
                 self._merge(other, line)
                 break
         return keys
 
     def _merge(self, old: Line, line: Line) -> None:
-        """Let the next runs of one line join another one. Runs in the old one still take their turns."""
+        """Let the next runs of one line join another one. Runs in the old one still use write intents."""
         self._lines.remove(old)
         self._learn(line, list(old.contested))
         self._by_key = {key: line if one is old else one for key, one in self._by_key.items()}
@@ -228,7 +230,7 @@ class Lines:
                 self._learn(joined, list(undeclared))
 
     def note_need(self) -> None:
-        """Note that a turn has held back other writers."""
+        """Note that an intent has held back other writers."""
         self._was_needed = True
 
     def _declared(self, run: ScriptRun) -> Iterator[bytes]:
@@ -272,7 +274,7 @@ class Lines:
         self._forgetting = asyncio.get_running_loop().call_later(_QUIET_S, decide)
 
     def _forget(self) -> None:
-        """Let new runs join the common line. Runs that wait in another line still take their turns."""
+        """Let new runs join the common line. Runs that wait in another line still use write intents."""
         if self._forgetting is not None:
             self._forgetting.cancel()
         self._lines, self._by_key, self._by_script = [], {}, {}

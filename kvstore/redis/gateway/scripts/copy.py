@@ -40,8 +40,8 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 _PAGE_MIN, _PAGE_MAX = 64, 8192
 # The records that one request asks for, and the size of their keys. A node reads them in some tens of milliseconds.
 _ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
-# If a response was smaller than this, one of twice the size fits into a result.
-_SMALL_RESPONSE_BYTES = 384 * 1024
+# If a reply was smaller than this, one of twice the size fits into a result.
+_SMALL_REPLY_BYTES = 384 * 1024
 # Records that a script may never read are fetched only up to this size at a time.
 _SPARE_BYTES_MAX = 4 * 1024 * 1024
 # A request takes as long as about this many more records in a page.
@@ -120,7 +120,7 @@ class Fetched:
         self.denied: dict[Want, Denied] = {}
         self.requests = self.now_ms = self.leapt_ms = 0
         self.page_sizes: dict[bytes, int] = {}  # of the next page, by the prefix of a table or a database
-        # The starts and ends of the ranges whose records are all known, by turns.
+        # The starts and ends of the ranges whose records are all known, alternating.
         self.bounds: list[bytes] = []
         # The keys of these records, and those that the scripts have written. `order` sorts them in.
         self._order: list[bytes] = []
@@ -206,7 +206,7 @@ class Fetched:
                 else:
                     del left[: len(part)]
                     room_bytes -= size_bytes
-                    most *= 2 if size_bytes < _SMALL_RESPONSE_BYTES else 1
+                    most *= 2 if size_bytes < _SMALL_REPLY_BYTES else 1
 
     def _fetch_part(self, database: int, wants: list[Want]) -> int:
         """Get records and pages with one request, and return about how many bytes they have."""
@@ -266,7 +266,7 @@ class Fetched:
         if len(keys) == size:
             start, end = (keys[-1], end) if reverse else (start, keys[-1] + b"\0")
         if keys:
-            fitting = 2 * _SMALL_RESPONSE_BYTES * len(keys) // _size_of(found)
+            fitting = 2 * _SMALL_REPLY_BYTES * len(keys) // _size_of(found)
             self.page_sizes[prefix] = max(1, min(8 * size, _PAGE_MAX, fitting))
         self._add_range(start, end, keys)
 

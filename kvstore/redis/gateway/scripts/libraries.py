@@ -37,7 +37,7 @@ class Library(Struct, frozen=True):
 
 
 class Libraries:
-    """`until` is when the client has to get its response, in the time of the loop. All methods raise `KvError`."""
+    """`until` is when the client has to get its reply, in the time of the loop. All methods raise `KvError`."""
 
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client

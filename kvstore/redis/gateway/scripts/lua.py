@@ -35,7 +35,7 @@ Call = Callable[[list[bytes]], Reply]
 
 # A script can surely hold half of this: Lua collects its garbage only when there is as much of it as of other things.
 _MEMORY_BYTES_MAX = 64 * 1024 * 1024
-# The gateway answers each client within 4.5 s.
+# The gateway replies to each client within 4.5 s.
 _SECONDS_MAX = 4.0
 # A library only registers its functions. Redis has the same limit.
 _LOAD_SECONDS_MAX = 0.5

@@ -11,9 +11,9 @@ A script that has called `redis.setresp(3)` gets the values in the last column.
 | `float` | a string | `{double = number}` |
 | a list | an array | the same |
 | `Members` | an array | `{set = {member = true}}` |
-| a `dict` | an array of names and values by turns | `{map = {name = value}}` |
+| a `dict` | an array of alternating names and values | `{map = {name = value}}` |
 | `Named` | an array of pairs | `{map = {name = value}}` |
-| `Pairs` | an array of names and values by turns | an array of pairs |
+| `Pairs` | an array of alternating names and values | an array of pairs |
 """
 
 from __future__ import annotations

@@ -30,8 +30,8 @@ from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, deadline_of, decode_record
 
-# After answers of this size, a mirror begins anew. A queue gets so much for some thousand jobs.
-_RESPONSES_BYTES_MAX = 8 * 1024 * 1024
+# After replies of this size, a mirror begins anew. A queue gets so much for some thousand jobs.
+_REPLIES_BYTES_MAX = 8 * 1024 * 1024
 # More declared keys do not fit into the first request.
 _DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
 # Times to live count from the moment of the read. If the effects come later than this, the scripts run again.
@@ -54,7 +54,7 @@ class Mirror(Fetched):
 
     def __init__(self) -> None:
         super().__init__(_nobody, REDIS_ROOT)
-        self.revision = self.responses_bytes = self._version = 0
+        self.revision = self.replies_bytes = self._version = 0
         self.late_ms: int | None = None
         self._history = "", 0  # the id of the cluster, and the checksum at `revision`
         self._has_kept_up = False  # the store knew the changes when it was last asked
@@ -73,12 +73,12 @@ class Mirror(Fetched):
 
     def _forget(self) -> None:
         self.clear()
-        self.revision = self.responses_bytes = self._right_batches = 0
+        self.revision = self.replies_bytes = self._right_batches = 0
 
     def follow(self, ask: Ask, database: int, names: Sequence[bytes], ends: int) -> bool:
         """Go to the present revision, and do what `load` does. Returns False if this batch cannot use a mirror.
 
-        Raises `RequestRefused` if the store does not answer.
+        Raises `RequestRefused` if the store does not reply.
         """
         if len(names) > _DECLARED_MAX or sum(map(len, names)) > _DECLARED_BYTES_MAX:
             return False
@@ -112,7 +112,7 @@ class Mirror(Fetched):
         """Forget all records if they are too many, or if some are not raw."""
         self._ask = _nobody
         self.unsorted.clear()  # what the scripts have written
-        is_large = self.responses_bytes > _RESPONSES_BYTES_MAX or len(self._order) > len(self.records) + _UNTOLD_MAX
+        is_large = self.replies_bytes > _REPLIES_BYTES_MAX or len(self._order) > len(self.records) + _UNTOLD_MAX
         if is_large or not self._is_raw:
             self._forget()
 

@@ -9,19 +9,19 @@ Script runs that wait together go one after the other on the same copy, and take
 many clients that run scripts on the same key do not hinder each other. The scripts of one pipeline also go together.
 If a batch is slow, the next one overtakes it in another sandbox.
 
-If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`,
+After a conflict, the runs go to a line that acquires write intents at the leader (`contention.py`,
 `server/writes/intents.py`):
 
-1. The line waits for its turn. Its batch is formed afterwards, so it has all runs that came meanwhile.
-2. During the turn, other writes of these keys wait. So the leader answers reads without asking a majority. The commit
-   goes before the writes that wait, and ends the turn.
-3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
-   between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
-4. A turn does not help against keys that expire, that are added to a listed range, or that the access key may not
+1. The line waits for its intent. Its batch is formed afterwards, so it has all runs that came meanwhile.
+2. While it holds the intent, other writes of these keys wait. So the leader serves reads without asking a majority. The
+   commit goes before the writes that wait, and releases the intent.
+3. If a run has lost before, the intent also guards each further key that the batch reads. If such a key has changed in
+   between, the batch runs again under the same intent. So a script also wins if its keys depend on what it reads.
+4. An intent does not help against keys that expire, that are added to a listed range, or that the access key may not
    write. So if a batch loses again and has written nothing, it runs on a snapshot. That also happens if the store
    refuses to check its reads. If it has listed keys and writes, its runs go to the end of their lines, each alone.
 
-Turns only decide who is next. Whether a batch takes effect is always decided by its commit.
+Write intents only decide who is next. Whether a batch takes effect is always decided by its commit.
 
 Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
 between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). Scripts that come
@@ -57,15 +57,15 @@ from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import error
 from kvstore.shares import TimeShares
 
-# After this time, a batch tries without a turn. The turns of a hundred gateways take less.
-_TURN_WAIT_S = 1.0
-# Each run in one turn guards the keys that the last one has found. Few scripts follow a longer chain of keys.
-_RUNS_IN_TURN_MAX = 8
+# After this time, a batch tries without an intent. The intents of a hundred gateways take less.
+_INTENT_WAIT_S = 1.0
+# Each run under one intent guards the keys that the last one has found. Few scripts follow a longer chain of keys.
+_RUNS_PER_INTENT_MAX = 8
 # A usual run takes milliseconds.
 _SLOW_S = 0.25
 # When a sandbox is killed. Lua itself stops a script after 4 s, if it can.
 _ALONE_S = 4.2
-# A large read has more time than other commands: if its client gives up and sends it again, that does no harm.
+# A large read has more time than other commands: if its client gives up and retries it, that does no harm.
 _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
 # If the store tells no changes or takes no effects, it is not asked for this long. To ask costs one round trip.
 _NOT_FOLLOWING_S = 1.0
@@ -76,7 +76,7 @@ _LATE = not_run(
 )
 
 _Source = Snapshot | WriteIntent | None
-"""How a task reads the store: at one revision, or in a turn that may not have begun. A `Check` reads nothing."""
+"""How a task reads the store: at one revision, or under an intent that may not have begun. A `Check` reads nothing."""
 
 
 class Runner:
@@ -98,7 +98,7 @@ class Runner:
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
         if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
-            loop.call_soon(run.answered, not_run("its time was over before its script could start"), NO_REVISION)
+            loop.call_soon(run.on_reply, not_run("its time was over before its script could start"), NO_REVISION)
             return
         if not run.watched and all(_only_reads(command[0]) for command in run.commands):
             self._reads.add(reading := loop.create_task(self._read(run)))
@@ -117,7 +117,7 @@ class Runner:
         raise CommandError(decoded(outcome.reply[1:].rstrip()))
 
     def stop(self) -> None:
-        """Run nothing more, and leave the runs without a response."""
+        """Run nothing more, and leave the runs without a reply."""
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
@@ -125,14 +125,14 @@ class Runner:
             reading.cancel()
 
     async def _read(self, run: ScriptRun) -> None:
-        """Do a run that only reads. It reads a snapshot, so it needs no turn, and no writer can make it run again."""
+        """Do a run that only reads. It reads a snapshot, so it needs no intent, and no writer can make it run again."""
         task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts, is_snapshot=True)
         until = asyncio.get_running_loop().time() + _READ_S
         outcome, revision = await self._on_snapshot(task, until, _READ_IN_SANDBOX_S)
         if isinstance(outcome, Done):
-            run.answered(outcome.replies[0], revision)
+            run.on_reply(outcome.replies[0], revision)
         else:
-            run.answered(outcome.reply, NO_REVISION)
+            run.on_reply(outcome.reply, NO_REVISION)
 
     async def _on_snapshot(self, task: Run, until: float, limit_s: float) -> tuple[Done | Failed, int]:
         """Do a task on the keys as they are now. Return its outcome, and the revision of this moment."""
@@ -168,39 +168,39 @@ class Runner:
     async def _work(self, line: Line) -> None:
         loop, worker = asyncio.get_running_loop(), line.worker
         assert worker is not None
-        turn = WriteIntent(self._store.client, self._store.chance, self._lines.note_need)
+        intent = WriteIntent(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
-                if self._store.account in self._time.waiting:  # here it holds neither a turn nor a sandbox
+                if self._store.account in self._time.waiting:  # here it holds neither an intent nor a sandbox
                     await wait_for_time(self._time, self._store.account)
                     continue
                 if line.contested:
-                    await self._wait_for_turn(line, turn)
+                    await self._acquire_intent(line, intent)
                 runs = []
                 for run in line.take():
                     if run.until - loop.time() < LEFT_MIN_S:
-                        run.answered(self._store.with_cause(_LATE), NO_REVISION)
+                        run.on_reply(self._store.with_cause(_LATE), NO_REVISION)
                     else:
                         runs.append(run)
                 if runs:
-                    await self._run(line, runs, turn)
-                turn.end()
+                    await self._run(line, runs, intent)
+                intent.end()
         finally:
-            turn.end()
+            intent.end()
             self._step_aside(worker)
 
-    async def _wait_for_turn(self, line: Line, turn: WriteIntent) -> None:
-        """Return when the next batch of a line has its turn, or has to try without one."""
+    async def _acquire_intent(self, line: Line, intent: WriteIntent) -> None:
+        """Return when the next batch of a line has its intent, or has to try without one."""
         first = line.waiting[0]
         # Nobody should wait while a sandbox starts. If there is none, `_carry_out` will tell the clients.
         with suppress(KvError):
             async with self._sandboxes.lent(self._store.caller, first.until):
                 pass
         left_s = first.until - asyncio.get_running_loop().time()
-        await turn.take(self._lines.wanted(line), min(_TURN_WAIT_S, left_s / 2 - LEFT_MIN_S), first.lost_s or 0)
+        await intent.take(self._lines.wanted(line), min(_INTENT_WAIT_S, left_s / 2 - LEFT_MIN_S), first.lost_s or 0)
 
-    async def _run(self, line: Line, runs: list[ScriptRun], turn: WriteIntent) -> None:
-        """Do runs together. Answer them, or put them back into their lines."""
+    async def _run(self, line: Line, runs: list[ScriptRun], intent: WriteIntent) -> None:
+        """Do runs together. Reply to them, or put them back into their lines."""
         loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
         parts = [part for run in runs for part in run.parts]
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
@@ -209,8 +209,8 @@ class Runner:
         task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, may_grow)
         batch = Batch(line, runs)
         limit_s = _ALONE_S if len(parts) == 1 else TOGETHER_S
-        for _ in range(_RUNS_IN_TURN_MAX):
-            outcome = await self._carry_out(task, until, limit_s, turn, batch)
+        for _ in range(_RUNS_PER_INTENT_MAX):
+            outcome = await self._carry_out(task, until, limit_s, intent, batch)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
@@ -218,72 +218,70 @@ class Runner:
             done = outcome
             if lost_s is None or line is self._lines.common:
                 break
-            if not await turn.guard(self._records(done.watched), max(lost_s, loop.time() - began)):
+            if not await intent.guard(self._records(done.watched), max(lost_s, loop.time() - began)):
                 break
             if isinstance(done, Done) and not await self._changed(done.watched, until):
                 break
-        response, revision = block_replies.CHANGED, 0
+        reply, revision = block_replies.CHANGED, 0
         if isinstance(done, Done):
             done.replies = batch.by_run(done.replies)
-            response, revision = await self._commit(done, task.seed, runs, turn)
-            is_refused = bool(done.effects) and response.startswith(block_replies.REFUSED)
+            reply, revision = await self._commit(done, task.seed, runs, intent)
+            is_refused = bool(done.effects) and reply.startswith(block_replies.REFUSED)
             if is_refused or (may_follow and not done.has_followed):
                 self._follows_from = loop.time() + _NOT_FOLLOWING_S
             if is_refused:  # a full store still takes some commands
                 self._again(runs)
                 return
-        turn.end()
-        is_unchecked = response == block_replies.TOO_LARGE or response.startswith(block_replies.REFUSED)
-        is_stuck = is_unchecked or (response == block_replies.CHANGED and lost_s is not None)
+        intent.end()
+        is_unchecked = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
+        is_stuck = is_unchecked or (reply == block_replies.CHANGED and lost_s is not None)
         only_reads = not (isinstance(done, Done) and done.writes)
         if is_stuck and only_reads and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]
             limit_s = limit_s if len(parts) == 1 else TOGETHER_S
             read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts, is_snapshot=True), until, limit_s)
             if isinstance(read, Done) and not read.writes:
-                done, response, revision = read, b"", read_at
-        if response == block_replies.CHANGED or response.startswith(block_replies.DEFERRED):
+                done, reply, revision = read, b"", read_at
+        if reply == block_replies.CHANGED or reply.startswith(block_replies.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - began
-            is_changed = response == block_replies.CHANGED
+            is_changed = reply == block_replies.CHANGED
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
-            keys = (
-                await self._changed(watched, until) if is_changed else [response.removeprefix(block_replies.DEFERRED)]
-            )
+            keys = await self._changed(watched, until) if is_changed else [reply.removeprefix(block_replies.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
             # A listed range may change during each attempt. The scripts beside and behind its script must not lose too.
             is_listing = is_stuck and isinstance(done, Done) and bool(done.listed)
             if is_listing:
                 _separate(runs)
             self._again(await self._without_aborted(runs), at_end=is_listing)
-        elif response[:1].isalpha():  # refused: nothing has changed
-            self._fail(runs, refusal(response), revision)
+        elif reply[:1].isalpha():  # refused: nothing has changed
+            self._fail(runs, refusal(reply), revision)
         elif revision == NO_REVISION:
             for run in runs:
-                run.answered(response, revision)
+                run.on_reply(reply, revision)
         else:
             assert isinstance(done, Done)
             replies = iter(done.replies)
             for run in runs:
-                run.answered(b"".join([next(replies) for _ in run.parts]), revision)
+                run.on_reply(b"".join([next(replies) for _ in run.parts]), revision)
 
-    async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], turn: WriteIntent) -> tuple[bytes, int]:
+    async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], intent: WriteIntent) -> tuple[bytes, int]:
         """Have the store write or check what runs have done. Returns what `Store.ask` does."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
         block = Block(0, 3, commands, watched, done.now_ms, seed)
         if done.writes:
-            return await self._store.commit(block, turn, until)
-        if not done.is_confirmed or len(watched) > len(done.watched) or turn.keys:
+            return await self._store.commit(block, intent, until)
+        if not done.is_confirmed or len(watched) > len(done.watched) or intent.keys:
             # Make sure that all reads are of one moment, and that they are not old.
             return await self._store.ask(block, writes=False, until=until)
         return b"", 0
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
-        """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
+        """Reply to a run that has changed nothing with an error. If there are several, let each of them run alone."""
         if len(runs) == len(runs[0].parts) == 1:
-            runs[0].answered(self._store.with_cause(reply), revision)
+            runs[0].on_reply(self._store.with_cause(reply), revision)
             return
         _separate(runs)
         self._again(runs)
@@ -306,14 +304,14 @@ class Runner:
         for database in sorted({one.database for one in watched}):
             some = [one for one in watched if one.database == database]
             block = Block(database, 3, ((b"_REVISIONS", *[one.key for one in some]),))
-            response, _ = await self._store.ask(block, writes=False, until=until)
-            if response[:1] == b"*":
-                revisions = map(int, response.split(b":")[1:])
+            reply, _ = await self._store.ask(block, writes=False, until=until)
+            if reply[:1] == b"*":
+                revisions = map(int, reply.split(b":")[1:])
                 changed += [one for one, revision in zip(some, revisions, strict=True) if one.revision != revision]
         return self._records(changed)
 
     async def _without_aborted(self, runs: list[ScriptRun]) -> list[ScriptRun]:
-        """Answer the transactions whose WATCH has seen a change, and return the other runs."""
+        """Reply to the transactions whose WATCH has seen a change, and return the other runs."""
         watching = [run for run in runs if run.watched]
         left = [run for run in runs if not run.watched]
         unchanged = await asyncio.gather(*[self._is_unchanged(run.watched, run.until) for run in watching])
@@ -321,28 +319,28 @@ class Runner:
             if is_unchanged:
                 left.append(run)
             else:
-                run.answered(block_replies.CHANGED, 0)
+                run.on_reply(block_replies.CHANGED, 0)
         return left
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
-        response, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
-        return response != block_replies.CHANGED
+        reply, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
+        return reply != block_replies.CHANGED
 
     async def _carry_out(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
-        """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its response."""
+        """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its reply."""
         loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
         began = time.now()
 
         def charge() -> None:  # a sandbox needs the same processors as the gateway
             time.charge(account, (now := time.now()) - began, now)
 
-        async def answer(question: Question) -> bytes | More:
+        async def ask(question: Question) -> bytes | More:
             nonlocal began
             charge()
             try:
-                return await self._respond(question, until, source, batch)
+                return await self._reply_to(question, until, source, batch)
             finally:
                 began = time.now()
 
@@ -356,7 +354,7 @@ class Runner:
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 began = time.now()
                 try:
-                    outcome = await sandbox.run(task, answer, min(limit_s, left_s))
+                    outcome = await sandbox.run(task, ask, min(limit_s, left_s))
                 finally:
                     charge()
                     slow.cancel()
@@ -365,7 +363,7 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    async def _respond(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
+    async def _reply_to(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
         if question.kind == "more":
             assert batch is not None, "no other task may grow"
             return batch.grow(_GROWS_LEFT_S)

@@ -103,11 +103,11 @@ class Check(Struct, array_like=True, tag=2):
 
 
 class Question(Struct, array_like=True, tag=3):
-    """A question to the gateway. The response is bytes, or `More`.
+    """A question to the gateway. The reply is bytes, or `More`.
 
-    | `kind` | the response |
+    | `kind` | the reply |
     |---|---|
-    | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
+    | `store` | what the store replies to the block of `commands`, which only read, with this `at_ms` |
     | `more` | `More` |
     | `libraries` | the packed libraries, or the bytes of an error |
     | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`). Empty if it is unknown |
@@ -126,7 +126,7 @@ class Done(Struct, array_like=True, tag=4):
     - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
     - `listed`: the commands that check the ranges of keys that were listed (`kvstore/redis/internal/listings.py`).
     - `effects`: if there are packed effects, they take the place of the commands and the keys.
-    - `is_confirmed`: one response of the store has confirmed all that was read.
+    - `is_confirmed`: one reply of the store has confirmed all that was read.
     - `has_followed`: the records came from the mirror.
     """
 
@@ -442,9 +442,9 @@ class _Runner:
     def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
         """Do the same as `_ask_store`. The first command may be `AT`."""
         is_past = commands[0][0] == AT
-        response = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
-        self._mirror.responses_bytes += len(response)
-        return _replies(response, len(commands) - is_past)
+        reply = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
+        self._mirror.replies_bytes += len(reply)
+        return _replies(reply, len(commands) - is_past)
 
 
 def _calls_in(parts: list[Part]) -> list[Calls]:
@@ -460,14 +460,14 @@ def _calls_functions(parts: list[Part]) -> bool:
     return any(command[0].upper() in CALL_FUNCTIONS for part in parts for command in part.commands)
 
 
-def _replies(response: bytes, count: int) -> list[Any]:
-    """Return the replies in a response of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
-    if response == block_replies.TOO_LARGE:
+def _replies(reply: bytes, count: int) -> list[Any]:
+    """Return the replies in a reply of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
+    if reply == block_replies.TOO_LARGE:
         raise TooLarge
-    if response[:1].isalpha():
-        raise Denied(decoded(refusal(response)[1:].rstrip()))
+    if reply[:1].isalpha():
+        raise Denied(decoded(refusal(reply)[1:].rstrip()))
     reader = hiredis.Reader()
-    reader.feed(_unless_error(response))
+    reader.feed(_unless_error(reply))
     return [reader.gets() for _ in range(count)]
 
 
@@ -489,8 +489,8 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
     return reply, has_changed
 
 
-def _unless_error(response: bytes) -> bytes:
-    """Return a response of the gateway. Raises `RequestRefused` if it is an error."""
-    if response[:1] == b"-":
-        raise RequestRefused(decoded(response[1:].rstrip()))
-    return response
+def _unless_error(reply: bytes) -> bytes:
+    """Return a reply of the gateway. Raises `RequestRefused` if it is an error."""
+    if reply[:1] == b"-":
+        raise RequestRefused(decoded(reply[1:].rstrip()))
+    return reply

@@ -57,7 +57,7 @@ _GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
 _TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
 _CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
 
-Answer = Callable[[Question], Awaitable[bytes | More]]
+AskGateway = Callable[[Question], Awaitable[bytes | More]]
 _Work = TypeVar("_Work", bound=Task | More)
 
 
@@ -84,8 +84,8 @@ class Sandbox(Protocol):
     async def start(self) -> None:
         """Return when it is ready. Raises `OSError`."""
 
-    async def run(self, task: Task, response: Answer, limit_s: float) -> Outcome:
-        """Do a task. The time that `response` takes does not count for `limit_s`. If more parts join the task, all of
+    async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
+        """Do a task. The time that `ask` takes does not count for `limit_s`. If more parts join the task, all of
         them have at most `TOGETHER_S` from then on."""
 
     def close(self) -> None:
@@ -121,7 +121,7 @@ class SandboxProcess:
         self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
         await self._receive(_START_S)
 
-    async def run(self, task: Task, response: Answer, limit_s: float) -> Outcome:
+    async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
         assert self._writer is not None, "it has started"
         message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
         while self.is_open and limit_s > 0:
@@ -137,7 +137,7 @@ class SandboxProcess:
             if not isinstance(report, Question):
                 return report
             limit_s -= now() - began
-            found = await response(report)
+            found = await ask(report)
             if isinstance(found, More) and found.parts:
                 limit_s = min(limit_s, TOGETHER_S)
             message = msgpack.encode(self._order(found)) if isinstance(found, More) else found
@@ -196,14 +196,14 @@ class Sandboxes:
     async def lent(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
         """Lend a sandbox for a block. Raises `Unavailable` if the caller gets none before the time `until`."""
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[None] = loop.create_future()
-        self._waiting.append((caller, turn))
+        intent: asyncio.Future[None] = loop.create_future()
+        self._waiting.append((caller, intent))
         self._hand_out()
         sandbox = None
         try:
-            if not turn.done():
-                await asyncio.wait([turn], timeout=until - loop.time())
-            if not turn.done():
+            if not intent.done():
+                await asyncio.wait([intent], timeout=until - loop.time())
+            if not intent.done():
                 raise GatewayBusy("the gateway is busy with other scripts; shorten them, or start more gateways")
             try:
                 is_new = not self._idle
@@ -221,18 +221,18 @@ class Sandboxes:
             if sandbox in self._busy:  # it may be in the middle of a task
                 self._busy.remove(sandbox)
                 sandbox.close()
-            if turn.done():
+            if intent.done():
                 self._usage.add(caller, -1)
                 self._hand_out()
             else:
-                self._waiting.remove((caller, turn))
+                self._waiting.remove((caller, intent))
 
     def _hand_out(self) -> None:
-        for caller, turn in tuple(self._waiting):
+        for caller, intent in tuple(self._waiting):
             if self._usage.allows(self._most, caller):
-                self._waiting.remove((caller, turn))
+                self._waiting.remove((caller, intent))
                 self._usage.add(caller)
-                turn.set_result(None)
+                intent.set_result(None)
 
     def trim(self) -> None:
         """End the sandboxes that were not needed lately. One stays."""

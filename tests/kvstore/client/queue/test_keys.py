@@ -50,8 +50,6 @@ async def test_old_jobs_go_on_once_and_other_records_stay(store: kvstore.Client)
     await store.txn(success=others)
     async with working(new, sent), working(new, sent):
         await count_becomes(store, b"sent/", 300)
-        await old.put(300)  # a program of 1.0.0 still runs
-        await count_becomes(store, b"sent/", 301)
         await counts_become(new, 0, 1, 1)
     assert {record.value async for record in store.scan(prefix="sent/")} == {b"1"}
     assert {record.key async for record in store.scan(prefix=OLD)} == {put.key for put in others}
@@ -76,10 +74,8 @@ async def test_a_key_without_the_new_right_is_told_what_it_needs(store: Embedded
             await queue.put(2)
 
 
-async def test_old_jobs_stay_while_an_old_worker_runs(store: kvstore.Client) -> None:
+async def test_counts_move_old_jobs_although_a_stopped_worker_has_left_its_record(store: kvstore.Client) -> None:
     await store.put(OLD + b"worker/member/1", b"")
     await store.queue(OLD, int).put(1)
-    assert await store.queue("mails", int).counts() == (0, 0, 0)
-    await store.delete(OLD + b"worker/member/1")
     assert await store.queue("mails", int).counts() == (1, 0, 0)
-    assert await count_of(store, OLD) == 0
+    assert await count_of(store, OLD) == 1

@@ -350,8 +350,10 @@ async def test_repeated_conflicts_of_a_slow_handler_fail_the_attempt_and_hold_no
     monkeypatch.setattr("kvstore.client.transactions.intents.HOLD_MS_MAX", 5)
     monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_S", 0.005)
     turns: list[object] = []
-    take_turn: Callable[..., Awaitable[bool]] = Attempts._take_turn
-    monkeypatch.setattr(Attempts, "_take_turn", lambda *arguments: turns.append(arguments) or take_turn(*arguments))  # type: ignore[func-returns-value]
+    acquire_intent: Callable[..., Awaitable[bool]] = Attempts._acquire_intent
+    monkeypatch.setattr(
+        Attempts, "_acquire_intent", lambda *arguments: turns.append(arguments) or acquire_intent(*arguments)
+    )  # type: ignore[func-returns-value]
     queue, attempts = store.queue("jobs", int, attempts_max=2, pause_min_s=0), list[int]()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:

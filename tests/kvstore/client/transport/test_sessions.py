@@ -110,7 +110,7 @@ async def test_the_error_of_a_first_write_says_why_no_session_could_open(kv: Cli
 
     node.received = refuse_openings  # type: ignore[method-assign]
     late = asyncio.ensure_future(kv.put(b"b", b"", timeout=PATIENCE_S))
-    text = "told to say no" if told else "has not answered"
+    text = "told to say no" if told else "has not responded"
     for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):  # a slow machine answers no opening in the first ones
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"", timeout=timeout_s)

@@ -13,7 +13,7 @@ import pytest
 from kvstore.protocol import versions
 from kvstore.redis.gateway import connection
 from kvstore.redis.gateway.scripts.runs import Done, More, Outcome, Part, Question, Run, Task, carry_out
-from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, Answer, Sandboxes
+from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, AskGateway, Sandboxes
 from kvstore.redis.gateway.store import TIMEOUT_S
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
@@ -122,7 +122,7 @@ class World:
         world = self
 
         class Waiting(OwnSandbox):
-            async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+            async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
                 async def later(question: Question) -> bytes | More:
                     if question.kind == "more" and world._meanwhile:
                         await world._meanwhile.pop(0)()

@@ -90,7 +90,7 @@ async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:
     pipeline = [(b"INCR", b"n")] * 300  # more than a block may have
 
     async def run_next(replies: bytes) -> None:
-        """Answer the next request, or refuse it if there are no replies."""
+        """AskGateway the next request, or refuse it if there are no replies."""
         while not client.sent:
             await asyncio.sleep(0)
         request, _, future = client.sent.pop()
@@ -165,7 +165,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
         calls.append(call)
         if arrives:
             attempt(dispatcher, call)
-        call.in_doubt = True
+        call.outcome_unknown = True
         dispatcher.done(call)
         asyncio.get_running_loop().call_soon(call.expire)
 
@@ -210,7 +210,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
 
 
 async def respond_to_next(client: SilentClient, reply: bytes) -> None:
-    """Answer the next request, or refuse it if `reply` is empty."""
+    """AskGateway the next request, or refuse it if `reply` is empty."""
     await until(lambda: client.sent)
     future = client.sent.pop()[2]
     if reply:

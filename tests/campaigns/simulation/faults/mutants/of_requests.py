@@ -52,7 +52,7 @@ def expired_session_is_replaced_under_way(patches: Patches) -> None:
     patches.rewrite(
         WriteCall,
         "refused",
-        ("        if self.in_doubt:", "        self.in_doubt = False\n        if self.in_doubt:"),
+        ("        if self.outcome_unknown:", "        self.outcome_unknown = False\n        if self.outcome_unknown:"),
     )
 
 
@@ -72,7 +72,7 @@ def retry_takes_a_new_number(patches: Patches) -> None:
 @mutant("X8", aim="lost connections")
 def lost_connection_leaves_no_doubt(patches: Patches) -> None:
     """A client reports a mutation as surely not executed when the connection was lost."""
-    patches.rewrite(Call, "on_lost", ("self.in_doubt = True", "self.in_doubt = False"))
+    patches.rewrite(Call, "on_lost", ("self.outcome_unknown = True", "self.outcome_unknown = False"))
 
 
 @mutant("X13", aim="silent nodes")

@@ -17,7 +17,7 @@ from kvstore.protocol import versions
 from kvstore.redis.gateway.scripts import contention
 from kvstore.redis.gateway.scripts.contention import Lines, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
-from kvstore.redis.gateway.scripts.sandbox import Answer, Sandboxes
+from kvstore.redis.gateway.scripts.sandbox import AskGateway, Sandboxes
 from kvstore.redis.storage import table as tables
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
@@ -256,7 +256,7 @@ def test_turns_are_taken_for_as_long_as_they_are_needed(world: World, monkeypatc
 
 def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_long(world: World) -> None:
     class Hanging(OwnSandbox):
-        async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
             if hangs.is_set():
                 await asyncio.sleep(limit_s)
             return await super().run(task, answer, limit_s)
