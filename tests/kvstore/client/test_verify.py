@@ -238,7 +238,7 @@ async def test_a_member_with_an_invalid_address_is_named() -> None:
                 await member_status(client, Member("n1", "", address, "", True))
 
 
-async def test_an_empty_store_is_compared_only_if_a_node_answers() -> None:
+async def test_an_empty_store_is_compared_only_if_a_node_responds() -> None:
     cluster = Replicas(Replica(), Replica(), Replica())
     assert (await cluster.verify()).agree
     cluster.replicas["n2"].responses_left = 0
@@ -257,7 +257,7 @@ async def test_without_a_majority_no_replica_counts_as_the_good_one() -> None:
     assert since(found) == {"n2": 7, "n3": 7}
 
 
-async def test_without_any_answer_there_is_no_verdict() -> None:
+async def test_without_any_response_there_is_no_verdict() -> None:
     cluster = Replicas(filled(), filled(), filled())
     for replica in cluster.replicas.values():
         replica.compacted_revision = 41

@@ -298,7 +298,7 @@ def test_a_refusal_ends_the_watch() -> None:
         codec.Answer(1, Raw(b"\xc1")),
     ],
 )
-async def test_an_unexpected_answer_ends_the_watch(stood: bool, answer: codec.ServerFrame) -> None:
+async def test_an_unexpected_response_ends_the_watch(stood: bool, answer: codec.ServerFrame) -> None:
     setup = Setup()
     receivers = Receivers()
     receivers.add(setup.asked, setup.stream)

@@ -109,7 +109,7 @@ FORMS = {
 
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("kind", FORMS)
-def test_random_commands_answer_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
+def test_random_commands_reply_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
     chance, last_id, most_parts = Random(kind), 40, 0
     with both(tmp_path) as two:
         for args in islice(random_commands(chance, FORMS[kind], WORDS), STEPS):

@@ -202,7 +202,7 @@ def test_replies_that_are_too_large_change_nothing() -> None:
     assert node.look(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
 
 
-def test_blocks_that_find_no_room_in_the_result_are_sent_again() -> None:
+def test_blocks_that_find_no_room_in_the_result_are_retried() -> None:
     node = Node()
     node.run(block("SET a " + "x" * 600_000))
     replies = node.run(block("GET a"), block("GET a"), block("INCR n"))

@@ -99,7 +99,9 @@ async def test_a_failed_job_is_tried_again(store: kvstore.Client, monkeypatch: p
 
 
 @pytest.mark.usefixtures("hurried")
-async def test_a_job_is_parked_after_too_many_attempts_or_if_it_cannot_succeed(store: kvstore.Client) -> None:
+async def test_a_job_becomes_a_dead_letter_after_too_many_attempts_or_if_it_cannot_succeed(
+    store: kvstore.Client,
+) -> None:
     may_succeed = False
 
     async def stubborn(run: JobRun) -> None:
@@ -131,7 +133,7 @@ async def test_a_job_is_parked_after_too_many_attempts_or_if_it_cannot_succeed(s
 
 @pytest.mark.usefixtures("hurried")
 @pytest.mark.parametrize(("how", "tries", "last"), [("refused", 1, 2), ("contended", 8, 10)])
-async def test_a_job_that_cannot_be_parked_counts_as_a_failed_attempt(
+async def test_a_job_that_cannot_become_a_dead_letter_counts_as_a_failed_attempt(
     store: kvstore.Client, how: str, tries: int, last: int
 ) -> None:
     marks: list[int] = []
@@ -147,7 +149,7 @@ async def test_a_job_that_cannot_be_parked_counts_as_a_failed_attempt(
 
 
 @pytest.mark.parametrize("how", ["refused", "contended"])
-async def test_failed_jobs_wait_for_different_times_also_if_they_cannot_be_parked(
+async def test_failed_jobs_wait_for_different_times_also_if_they_cannot_become_a_dead_letter(
     store: kvstore.Client, how: str
 ) -> None:
     worker = kvstore.Worker(store, QUEUE, {"kind": hopeless}, also_parked=parking_that(how, []))
@@ -173,7 +175,7 @@ def test_pauses_grow_to_five_minutes_and_chance_takes_a_quarter_at_most() -> Non
     assert (round(hours[0], 1), round(hours[1], 1)) == (2.1, 1.5)
 
 
-async def test_unreadable_jobs_are_parked_and_returned_unchanged(store: kvstore.Client) -> None:
+async def test_unreadable_jobs_become_dead_letters_and_returned_unchanged(store: kvstore.Client) -> None:
     values = [b'{"v":2}', b"", b'{"v":1,"kind":"x\xff"}', b'{"v":1,"arguments":{"a":' + b"[" * 50_000]
     values.append(QUEUE.put("kind", "another subject").value)
     keys = [QUEUE.key("kind", str(number), 1) for number in range(len(values))]
@@ -200,7 +202,7 @@ async def test_records_that_cannot_be_handled_do_not_stop_the_worker(store: kvst
     assert [parked.job.subject for parked in await parked_in(store)] == ["small"]
 
 
-async def test_a_job_is_parked_even_if_its_side_write_fails(store: kvstore.Client) -> None:
+async def test_a_job_becomes_a_dead_letter_even_if_its_side_write_fails(store: kvstore.Client) -> None:
     async def fails(job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
         if job.subject == "c":
             return [], [kvstore.Put(b"flag", code.encode())]
@@ -214,7 +216,7 @@ async def test_a_job_is_parked_even_if_its_side_write_fails(store: kvstore.Clien
     assert [record.value for record in (await store.range(b"flag")).records] == [b"unreadable"]
 
 
-async def test_an_unreadable_parked_job_is_listed_and_kept(store: kvstore.Client) -> None:
+async def test_an_unreadable_dead_letter_is_listed_and_kept(store: kvstore.Client) -> None:
     await store.put(QUEUE.parked_key("kind", "a"), b'{"v":2}')
     assert not await unpark(store, "kind", "a")
     [parked] = await parked_in(store)

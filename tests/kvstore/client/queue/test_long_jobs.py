@@ -234,7 +234,7 @@ class Crashes:
 @pytest.mark.parametrize(
     ("attempts_max", "good", "deadly", "workers"), [(3, 10, 1, 1), (1, 10, 2, 1), (1, 10, 2, 3), (1, 100, 1, 1)]
 )
-async def test_only_a_job_that_kills_its_workers_is_parked(
+async def test_only_a_job_that_kills_its_workers_becomes_a_dead_letter(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, attempts_max: int, good: int, deadly: int, workers: int
 ) -> None:
     monkeypatch.setattr(QUEUE, "attempts_max", attempts_max)

@@ -300,7 +300,7 @@ class Unsteady:
 
 
 @pytest.mark.parametrize("loses", [False, True])
-async def test_each_effect_happens_once_while_workers_join_and_answers_are_late_or_lost(
+async def test_each_effect_happens_once_while_workers_join_and_responses_are_late_or_lost(
     store: kvstore.Client, loses: bool
 ) -> None:
     chance, queue = random.Random(1), kvstore.Queue(b"queue/", partitions=3)

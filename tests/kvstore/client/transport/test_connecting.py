@@ -95,7 +95,7 @@ async def test_a_dead_address_before_a_living_one_is_skipped(cluster: FakeCluste
         await kv.put(b"a", b"1")
 
 
-async def test_an_address_that_never_answers_is_skipped(cluster: FakeCluster, names: Names) -> None:
+async def test_an_address_that_never_responds_is_skipped(cluster: FakeCluster, names: Names) -> None:
     """A stopped process behaves like this."""
     names["node"] = lambda: ["127.0.0.2", "127.0.0.1"]
     with socket.create_server(("127.0.0.2", int(port_of(cluster)))):  # the system accepts connections for it

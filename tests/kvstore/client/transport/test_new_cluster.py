@@ -59,7 +59,7 @@ async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
     assert "restored" in told[0]
 
 
-async def test_after_a_change_of_clusters_only_writes_in_doubt_end_as_unknown(cluster: FakeCluster) -> None:
+async def test_after_a_change_of_clusters_only_writes_that_may_have_run_end_as_unknown(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
         cluster.nodes[0].always = apply_and_lose

@@ -54,7 +54,7 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize("code", NEGATIVE_CODES)
-async def test_a_request_that_was_not_accepted_is_sent_again(kv: Client, node: FakeNode, code: str) -> None:
+async def test_a_request_that_was_not_accepted_is_retried(kv: Client, node: FakeNode, code: str) -> None:
     node.script.extend((fail(code), fail(code)))
     assert (await kv.add(b"n", 1)).value == 1
     assert len(node.writes) == 3
@@ -64,7 +64,7 @@ async def test_a_request_that_was_not_accepted_is_sent_again(kv: Client, node: F
 
 
 @pytest.mark.parametrize("action", [apply_and_close, close, apply_and_fail("outcome_unknown"), fail("outcome_unknown")])
-async def test_a_write_in_doubt_is_sent_again_and_applied_once(
+async def test_a_write_that_may_have_run_is_retried_and_applied_once(
     kv: Client, cluster: FakeCluster, node: FakeNode, action: Action
 ) -> None:
     node.script.append(action)
@@ -75,7 +75,9 @@ async def test_a_write_in_doubt_is_sent_again_and_applied_once(
     assert cluster.fake.records[b"n"].value == b"1"
 
 
-async def test_many_writes_in_doubt_are_each_applied_once(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_many_writes_that_may_have_run_are_each_applied_once(
+    kv: Client, cluster: FakeCluster, node: FakeNode
+) -> None:
     node.script.extend([apply_and_lose] * 50 + [apply_and_close])
     results = await asyncio.gather(*(kv.add(b"n", 1) for _ in range(100)))
     assert sorted(result.value for result in results) == list(range(1, 101))
@@ -83,7 +85,7 @@ async def test_many_writes_in_doubt_are_each_applied_once(kv: Client, cluster: F
 
 
 @pytest.mark.parametrize("action", [swallow, apply_and_lose, apply_and_fail("outcome_unknown")])
-async def test_a_write_in_doubt_at_its_deadline_is_of_unknown_outcome(
+async def test_a_write_that_may_have_run_is_of_unknown_outcome_at_its_deadline(
     kv: Client, node: FakeNode, action: Action
 ) -> None:
     node.always = action
@@ -94,7 +96,7 @@ async def test_a_write_in_doubt_at_its_deadline_is_of_unknown_outcome(
     await kv.put(b"a", b"2")  # the client still works
 
 
-async def test_a_write_stays_in_doubt_after_one_lost_response(kv: Client, node: FakeNode) -> None:
+async def test_a_write_keeps_its_unknown_outcome_after_one_lost_response(kv: Client, node: FakeNode) -> None:
     """A clear refusal of a later attempt says nothing about the earlier one."""
     node.script.append(apply_and_close)
     node.always = fail("overloaded")
@@ -129,7 +131,7 @@ async def test_a_read_at_its_deadline_is_unavailable(kv: Client, node: FakeNode)
     assert caught.value.code == "timeout"
 
 
-async def test_an_unanswered_request_ends_as_a_timeout(kv: Client, node: FakeNode) -> None:
+async def test_a_request_without_response_ends_as_a_timeout(kv: Client, node: FakeNode) -> None:
     node.script.append(fail("overloaded"))
     node.always = swallow
     with pytest.raises(Unavailable) as caught:
@@ -173,7 +175,7 @@ async def test_a_response_of_the_wrong_kind_is_a_bug(kv: Client, node: FakeNode)
 
 
 @pytest.mark.parametrize("junk", [b"\x01", b"\x92\x63\x02", b"\x92\xcd\x03\xe7\x02"])
-async def test_an_unreadable_answer_leaves_the_outcome_in_doubt(
+async def test_an_unreadable_response_leaves_the_outcome_unknown(
     kv: Client, cluster: FakeCluster, node: FakeNode, junk: bytes
 ) -> None:
     def respond_with_junk(node: FakeNode, connection: object, frame: Write) -> None:
@@ -254,7 +256,7 @@ async def test_membership_refusals(cluster: FakeCluster) -> None:
         assert len(cluster.administered) == 3
 
 
-async def test_a_membership_change_in_doubt_is_not_repeated(cluster: FakeCluster) -> None:
+async def test_a_membership_change_that_may_have_run_is_not_retried(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"")
         cluster.nodes[0].silent = True

@@ -165,7 +165,7 @@ async def test_too_many_sessions(kv: Client, node: FakeNode) -> None:
 # --- acknowledging --------------------------------------------------------------------------------------------------
 
 
-async def test_answered_requests_are_acknowledged(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_completed_requests_are_acknowledged(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     for number in range(5):
         await kv.put(b"%d" % number, b"")
     assert [(write.seq, write.acked_below) for write in node.writes] == [(n, n) for n in range(1, 6)]
@@ -173,7 +173,7 @@ async def test_answered_requests_are_acknowledged(kv: Client, cluster: FakeClust
     assert list(session.results) == [5]
 
 
-async def test_unanswered_requests_are_not_acknowledged(kv: Client, node: FakeNode) -> None:
+async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
     held: list[object] = []
 
@@ -225,7 +225,7 @@ async def test_repeated_frames_do_not_acknowledge_themselves(kv: Client, node: F
     assert all(write.acked_below <= write.seq for write in node.writes)
 
 
-def test_acknowledgements_follow_answers_in_any_order() -> None:
+def test_acknowledgements_follow_responses_in_any_order() -> None:
     chance = random.Random(1)
     session = Session(5)
     open_: set[int] = set()
@@ -282,7 +282,7 @@ async def test_keep_alives_do_not_wait_behind_a_full_window(
     await asyncio.gather(*calls, return_exceptions=True)
 
 
-def test_the_store_keeps_all_answers_that_may_be_unacknowledged() -> None:
+def test_the_store_keeps_all_responses_that_may_be_unacknowledged() -> None:
     assert WINDOW + KEEPS == RESPONSES_MAX
 
 
@@ -381,7 +381,7 @@ async def test_an_expired_session_is_replaced(kv: Client, cluster: FakeCluster, 
     assert len(new) == 1
 
 
-async def test_a_write_in_doubt_is_not_repeated_after_its_session_expired(
+async def test_a_write_that_may_have_run_is_not_retried_after_its_session_expired(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
     await kv.put(b"first", b"")

@@ -129,7 +129,7 @@ async def test_a_client_that_closes_its_half_late_gets_all_replies(tmp_path: Pat
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":200\r\n")
 
 
-async def test_nothing_runs_after_quit_even_if_it_comes_in_the_same_turn(tmp_path: Path) -> None:
+async def test_nothing_runs_after_quit_even_if_it_comes_in_the_same_loop_iteration(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (opened, _):
         line, other = [await logged_in(opened, "first") for _ in range(2)]
         line.offer(b"QUIT\r\n")

@@ -318,7 +318,7 @@ async def test_lines_are_commands_too(tmp_path: Path) -> None:
         writer.close()
 
 
-def test_errors_say_whether_a_command_may_be_sent_again() -> None:
+def test_errors_say_whether_a_command_may_be_retried() -> None:
     assert error_reply(Unavailable("no leader")).startswith(b"-LOADING ")
     assert error_reply(OutcomeUnknown("lost")).startswith(b"-ERR outcome unknown")
     assert error_reply(Refused("", code="quota_exceeded")).startswith(b"-OOM ")

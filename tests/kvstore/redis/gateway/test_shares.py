@@ -130,7 +130,7 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", [b"\n", b"*0\r\n", b"PING 'abcdefgh'\r\n"])
-async def test_countless_short_lines_take_several_turns(
+async def test_countless_short_lines_take_several_loop_iterations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.requests._HEADS_AT_ONCE_MAX", 20)

@@ -83,7 +83,7 @@ async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> N
     assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only one gave the store its time"
 
 
-async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:
+async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
     """redis-py does that after `LOADING`."""
     client = SilentClient()
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))

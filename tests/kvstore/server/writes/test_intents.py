@@ -129,7 +129,7 @@ def test_a_transaction_that_gets_no_turn_in_time_names_its_key(cluster: Cluster)
         has_turn = asyncio.Event()
         holder = asyncio.ensure_future(hang_in_turn(kv, kv, has_turn))
         await has_turn.wait()
-        with pytest.raises(Conflict, match=r"no turn within 0\.1 s.*key: bank/a") as caught:
+        with pytest.raises(Conflict, match=r"no write intent within 0\.1 s.*key: bank/a") as caught:
             await kv.run_transaction(loses, timeout=0.1)
         assert caught.value.key == A
         await cancel(holder)

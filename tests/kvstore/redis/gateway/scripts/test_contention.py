@@ -153,7 +153,7 @@ def test_watch_sees_what_a_script_that_waits_at_the_same_time_writes(world: Worl
     assert world.cluster.do(race()) == [[1], None]
 
 
-def test_a_turn_does_not_let_a_script_disturb_the_turn_for_another_key(world: World) -> None:
+def test_an_intent_does_not_let_a_script_disturb_the_intent_for_another_key(world: World) -> None:
     own, other = world.gateway(), world.gateway()
     for _ in range(2):
         world.loop("set", other, (b"INCR", b"a"))
@@ -184,7 +184,7 @@ def test_a_script_wins_although_it_reads_other_keys_each_time(world: World) -> N
     assert world.seconds_for("script", 5) < 1
 
 
-def test_a_script_wins_although_it_reads_more_keys_than_a_turn_names(world: World) -> None:
+def test_a_script_wins_although_it_reads_more_keys_than_an_intent_names(world: World) -> None:
     own, other, chance = world.gateway(), world.gateway(), Random(1)
     names = [b"%d" % number for number in range(600)]
     for _ in range(3):
@@ -226,7 +226,7 @@ def test_a_script_needs_no_right_to_write(world: World, script: bytes, monkeypat
 
 
 @pytest.mark.parametrize("pop", [POP, POP_UNDECLARED], ids=["declared", "undeclared"])
-def test_a_gateway_that_stops_in_its_turn_delays_only_its_keys_and_not_for_long(world: World, pop: Command) -> None:
+def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_long(world: World, pop: Command) -> None:
     own, stopped = world.gateway(), world.gateway()
     world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 9), OTHER))
     world.cluster.do(WriteIntent(stopped.backend.own.client, Random(1)).take([b"redis/0/jobs"], 1, 0))
@@ -295,7 +295,7 @@ def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> 
     assert sorted(number for numbers in work.result() for number in numbers) == list(range(1, 49))
 
 
-async def test_two_lines_whose_turns_have_a_key_in_common_become_one() -> None:
+async def test_two_lines_whose_intents_have_a_key_in_common_become_one() -> None:
     """Producers lose on their counter, and workers on their list. Both declare the queue."""
     lines = Lines(b"redis/")
     runs = [

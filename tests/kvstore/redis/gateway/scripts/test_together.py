@@ -42,7 +42,7 @@ async def test_a_missing_key_that_is_watched_may_not_come_and_go(tmp_path: Path)
 
 @pytest.mark.parametrize("command", [(b"GET", b"a"), (b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"a")])
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("lost")])
-async def test_a_read_may_always_be_sent_again(command: tuple[bytes, ...], failure: KvError) -> None:
+async def test_a_read_may_always_be_retried(command: tuple[bytes, ...], failure: KvError) -> None:
     """A script reads first. A read that has to go through the log is sent like a write, but it changes nothing."""
     client = SilentClient()
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
