@@ -58,8 +58,8 @@ class Setup:
         ids = iter(range(1, 1000))
         pool: Any = SimpleNamespace(
             choose=lambda _route: self.way,
-            park=self.parked.append,
-            unpark=self.parked.remove,
+            add_waiter=self.parked.append,
+            remove_waiter=self.parked.remove,
             next_id=lambda: next(ids),
             failed=lambda _link, code, _hint: self.failed.append(code),
             why_waiting=lambda _route: SimpleNamespace(text="nobody is there"),

@@ -73,7 +73,7 @@ async def test_additions_under_adversity(seed: int) -> None:
             done.set()
             await trouble
             final = (await kv.add(b"n", 0, timeout=20)).value
-            assert kv._loop_state().sessions._unanswered_bytes == 0
+            assert kv._loop_state().sessions._in_flight_bytes == 0
             assert not kv._loop_state().sessions._line
             assert kv._loop_state().dispatcher._reads == 0
 

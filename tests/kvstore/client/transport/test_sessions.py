@@ -353,7 +353,7 @@ async def test_large_requests_wait_for_room(kv: Client, node: FakeNode, monkeypa
     for release in held:
         release()  # type: ignore[operator]
     await asyncio.gather(*calls)
-    assert kv._loop_state().sessions._unanswered_bytes == 0
+    assert kv._loop_state().sessions._in_flight_bytes == 0
 
 
 async def test_a_call_waits_while_its_session_is_full(kv: Client, node: FakeNode) -> None:
@@ -474,7 +474,7 @@ async def test_closing_works_without_a_reachable_node() -> None:
         endpoints = cluster.endpoints
     kv = await kvstore.connect(endpoints)
     waiting = asyncio.ensure_future(kv.put(b"a", b""))
-    await until(lambda: kv._loop_state().pool._parked)
+    await until(lambda: kv._loop_state().pool._waiters)
     await kv.close()
     with pytest.raises(Unavailable) as caught:
         await waiting

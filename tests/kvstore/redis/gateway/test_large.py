@@ -105,7 +105,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         expected = await redis.run(command)
         changes.append(tuple(change.encode().split()))
         with monkeypatch.context() as patch:
-            patch.setattr(commands, "_RESPONSE_BYTES_MAX", 900)
+            patch.setattr(commands, "_REPLY_BYTES_MAX", 900)
             assert await redis.run(command) == expected, read
         assert not changes, read
 
