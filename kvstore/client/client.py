@@ -148,8 +148,7 @@ class Client:
             record = await kv.get(b"user/1")  # record.value == b"Ada"
 
     Without a block, write `kv = await kvstore.connect(...)`, and `await kv.close()` at the end. Create one client per
-    process, not one per request. Any number of tasks can share it, and concurrent calls are batched, which raises
-    throughput.
+    process, not one per request. Tasks can share it, and their concurrent calls are batched for throughput.
 
     Writes are linearizable, and so are reads by default. Each write creates a new *revision* of the store. The store
     keeps earlier versions of records (MVCC) until they are compacted, so you can read and watch from a past revision.
@@ -1181,8 +1180,7 @@ class Client:
         return secret
 
     async def access_end_secret(self, name: str, number: int, *, timeout: float | None = None) -> None:
-        """Revoke one of the two secrets of an access key. `number` is that of the secret in `access_list`. The other
-        one stays valid.
+        """Revoke one of the two secrets of an access key, by its `number` in `access_list`. The other stays valid.
 
         Raises `Refused` with the code `access_key_unknown`, or `invalid_request` if there is only one secret.
         """

@@ -35,8 +35,7 @@ A request names a `root`, by default `redis/`. Below it:
 1. Each command that changes a key also changes its own record, even if only a member is different. So one revision
    tells whether a key has changed. WATCH and scripts need this.
 2. A command raises `CommandError` before its first change. So a command that fails changes nothing.
-3. Commands are deterministic. The only source of randomness is `Shared.random`, which gives the same numbers on all
-   replicas.
+3. Commands are deterministic. Random numbers come only from `Shared.random`, which is the same on all replicas.
 4. All work counts (`kvstore/work.py`). A loop counts by itself if it uses keys, members, records or arguments. Any
    other loop takes its items from `view.work.each`. `make verify NAME=costs` finds those that do not.
 5. A new command, or a change of what one does, needs a new version of the cluster (`kvstore/protocol/versions.py`).

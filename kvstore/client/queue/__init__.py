@@ -12,8 +12,7 @@
 - A job is written in the transaction of its cause. So it exists if and only if its cause does.
 - A job is deleted in the transaction of its effect. So this effect happens exactly once, whichever process dies.
 - Delivery is at least once. A handler may be called again for the same job, also with the same `attempt`: its worker
-  may have died. A worker that has lost its lease may even still be running. So calls to other systems must be
-  idempotent.
+  may have died. A worker that has lost its lease may still be running. So external calls must be idempotent.
 - Among workers that have their lease, jobs with the same kind and subject never run at the same time. No order of jobs
   is promised.
 - Give different work different subjects. A job replaces one with the same kind, subject and due time, also when it is

@@ -146,8 +146,7 @@ class JobRun:
         self.job: Job = job
 
     async def finish(self, compare: Sequence[Compare] = (), success: Sequence[Operation] = ()) -> bool:
-        """Delete the job, and write `success` in the same transaction. A dead letter with the same kind and subject is
-        deleted as well.
+        """Delete the job and any dead letter of its kind and subject, and write `success`, in one transaction.
 
         Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. The 32nd time,
         this raises `Conflict`, which fails the attempt. Also raises `JobLost`, and the errors of `Client.txn`.

@@ -256,8 +256,7 @@ class Worker:
             self._dispatcher.unwritten_since_ms = self._interrupted_since_ms
 
     async def attempt(self, run: JobRun) -> tuple[Ending, str]:
-        """Call the handler, and if it fails, retry the job or make it a dead letter. Return the outcome, and the code
-        of its reason.
+        """Call the handler. If it fails, schedule a retry or write a dead letter. Return the outcome and its code.
 
         Raises `JobLost`, and `KvError` if the store cannot take the outcome now.
         """
@@ -352,8 +351,7 @@ class Worker:
         return Ending.PARKED
 
     async def _with_parking(self, job: Job, code: str) -> tuple[list[Compare], list[Operation]]:
-        """Return the comparisons and writes of `also_parked`. If it fails, return none, so that the dead letter is
-        still written."""
+        """Return the comparisons and writes of `also_parked`. If it fails, write the dead letter without any."""
         if self._also_parked is None:
             return [], []
         try:

@@ -236,8 +236,7 @@ class WriteIntent:
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
-        """Send a write that goes before all that wait, and release the intent. Raises what `Client.run_commands`
-        raises."""
+        """Send a write ahead of all that wait, and release the intent. Raises like `Client.run_commands`."""
         call = self._client._begin_write(request, timeout_s)
         self.end(call)
         return cast("asyncio.Future[CommandsResult]", call.future)

@@ -77,8 +77,7 @@ class Call:
         self.outcome_unknown = False
         """True if an attempt has ended that may have taken effect."""
         self.last_code = ""
-        """The code with which a node refused the last attempt. Empty if there was none, or if its outcome is
-        unknown."""
+        """The code with which a node refused the last attempt. Empty if there was none, or its outcome is unknown."""
         self.last_error = ""
         self.route = route
         self.slot = 0

@@ -23,8 +23,7 @@ _log = logging.getLogger("kvstore")
 
 
 class ClusterFile:
-    """Several processes may share the file. If it is missing or empty, the first cluster that responds is
-    remembered."""
+    """Several processes may share the file. If it is missing or empty, it gets the first cluster that responds."""
 
     def __init__(self, path: str) -> None:
         self._path = Path(path)

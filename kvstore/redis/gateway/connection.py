@@ -545,8 +545,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def end(self) -> None:
-        """Close the connection when this iteration of the loop is over, and its replies are sent. Run no more
-        commands."""
+        """Close the connection after this loop iteration, when its replies are sent. Run no more commands."""
         self._is_ending = True
         self._queue.clear()
         asyncio.get_running_loop().call_soon(self.close)

@@ -37,8 +37,7 @@ def has_pages(args: Command) -> bool:
 
 
 class Snapshot:
-    """The keys of the store as they are when `begin` is called. They can be read until these MVCC versions are
-    compacted."""
+    """An MVCC snapshot of the keys, taken by `begin`. It can be read until its revision is compacted."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

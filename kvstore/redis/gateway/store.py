@@ -5,8 +5,7 @@ another. While `UNDER_WAY_MAX` requests of a kind are in flight, further blocks 
 them. So the gateway works least for each command when it is busiest.
 
 If a block writes a key on which a script holds a write intent (`contention.py`), the leader defers it. The writes of
-this key then get a lane of their own, whose requests wait at the leader. So the commands of other clients do not wait
-behind them.
+this key then get a lane of their own, whose requests wait at the leader. So other commands do not wait behind them.
 
 Each block gets exactly one reply, before its client gives up (`until`). Otherwise, the client would retry a write
 that still takes effect:
@@ -148,8 +147,7 @@ class Store:
         until: float,
         on_late: Late | None = None,
     ) -> None:
-        """Run a block. `on_reply` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has
-        changed.
+        """Run a block. `on_reply` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`: nothing changed.
 
         `until` is the time of the loop at which the reply has to be there.
         """

@@ -298,8 +298,7 @@ def command(connection: Connection, args: Command) -> bytes:
 
 @handler("WAIT", 3, Right.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
-    """Returns how many other nodes surely have all writes of the client: a write is acknowledged when a majority has
-    it."""
+    """Returns how many other nodes surely have all writes of the client: a majority has each acknowledged write."""
     return connection.encode(connection.backend.replicas)
 
 

@@ -15,8 +15,7 @@ from kvstore.redis.gateway.rights import Right
 # If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
 # subscriptions that the client has sent together begin at the same moment.
 _MAY_SUBSCRIBE_S = 1.0
-# One command runs in one iteration of the loop. After a new connection, libraries subscribe to all their channels at
-# once.
+# One command runs in one loop iteration. After a reconnect, libraries subscribe to all their channels at once.
 _NAMES_MAX = 50_000
 
 
