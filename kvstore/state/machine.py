@@ -1,4 +1,5 @@
-"""The state machine: it applies log entries and returns their results. Raft calls it through `kvstore/raft/model/fsm.py`.
+"""The state machine: it applies log entries and returns their results. Raft calls it through
+`kvstore/raft/model/fsm.py`.
 
 To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry holds a batch of requests. Each request runs on an
 `Overlay`, which collects the entry's changes in memory (`txn.execute`). At the end, one write batch stores them all.

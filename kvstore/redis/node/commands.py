@@ -30,7 +30,7 @@ from kvstore.redis.node import counts
 from kvstore.redis.node.changes import read_changes
 from kvstore.redis.node.rights import reach_of
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
-from kvstore.redis.protocol import answers
+from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.protocol.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
@@ -48,15 +48,15 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
 # A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
-_RESPONSE_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
+_REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
 _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
 # When the blocks of an entry have written this much, further ones are sent back.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
-_DAMAGED = answers.REFUSED + DAMAGED.encode()
+_DAMAGED = block_replies.REFUSED + DAMAGED.encode()
 _OVER_WORK_LIMIT = (
-    answers.REFUSED
+    block_replies.REFUSED
     + (
         f"ERR {TooMuchWork.message}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of "
         "records that are made and replaced [range_too_large]"
@@ -128,12 +128,12 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     size_bytes = 0
     for block in paced(request.blocks, 1):
         if block.protocol == model.DEFERRED_BLOCK:
-            results.append(answers.DEFERRED + block.commands[0][0])
+            results.append(block_replies.DEFERRED + block.commands[0][0])
             continue
         if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
-            results.append(answers.AGAIN)
+            results.append(block_replies.AGAIN)
             continue
-        if not moment.writes and block.commands == answers.STATISTICS:
+        if not moment.writes and block.commands == block_replies.STATISTICS:
             results.append(counts.shown(moment.counted, rights))
             pace(_STATISTICS_US)
             continue
@@ -142,37 +142,37 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         try:
             view.budget.work.spend(_BLOCK_US)
             if block.commands and block.commands[0][0] in _OF_BLOCKS:
-                response = _run_large(view, records, request.root, block, rights, moment)
+                reply = _run_large(view, records, request.root, block, rights, moment)
             else:
-                response = _run_block(view, records, request.root, block, rights, moment)
+                reply = _run_block(view, records, request.root, block, rights, moment)
         except TimeNotCommitted:
-            response = answers.NEEDS_LOG
+            reply = block_replies.NEEDS_LOG
         except ReplyTooLarge:
-            response = answers.TOO_LARGE
-            size_bytes += _RESPONSE_BYTES_MAX  # the work was done
+            reply = block_replies.TOO_LARGE
+            size_bytes += _REPLY_BYTES_MAX  # the work was done
         except TooMuchWork:
-            response = _OVER_WORK_LIMIT
+            reply = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
-                response = answers.AGAIN
+                reply = block_replies.AGAIN
             elif not moment.writes:  # the gateway can read it in parts
-                response = answers.TOO_LARGE
+                reply = block_replies.TOO_LARGE
         except RequestRefused as error:
-            response = answers.REFUSED + error.text.encode()
+            reply = block_replies.REFUSED + error.text.encode()
         except Refused as refusal:
             if refusal.code == "range_too_large" and not moment.writes:
-                response = answers.TOO_LARGE
+                reply = block_replies.TOO_LARGE
             else:
-                response = answers.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
+                reply = block_replies.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
         except Unavailable:  # the entry has no budget left
-            response = answers.AGAIN
+            reply = block_replies.AGAIN
         except (OSError, MemoryError, KvError):
             raise  # the machine or its disk fails, and another replica may do better
         except Exception:
             # Any client with the right to write may put anything into these records. It must not stop the nodes.
-            response = _DAMAGED
+            reply = _DAMAGED
         records.close()
-        results.append(response)
-        size_bytes += len(response)
+        results.append(reply)
+        size_bytes += len(reply)
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
 
 
@@ -196,10 +196,10 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
             finally:
                 view.go_to(present)
         case (model.AT, _) if moment.writes:
-            return answers.CHANGED
-        case (registry.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
+            return block_replies.CHANGED
+        case (registry.UPLOAD, name, number, chunk) if moment.writes and number[:9].isdigit():
             shared = _for_uploads(records, root, rights, moment)
-            is_added = uploads.add(shared, rights.number, name, int(number[:9]), piece)
+            is_added = uploads.add(shared, rights.number, name, int(number[:9]), chunk)
             records.finish()
             return b":%d\r\n" % is_added
         case (registry.UPLOADED, name, digest) if moment.writes:
@@ -246,7 +246,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         _check_rights(rights, root, block, records.work, writes=moment.writes)
     if not (block.commands or block.watched):
         return b""
-    # A page of a long read brings its time. The log could not answer it anyway.
+    # A page of a long read brings its time. The log could not serve it anyway.
     present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
     if present_ms is None:
         raise TimeNotCommitted
@@ -256,27 +256,27 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     if watched:
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
     if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
-        return answers.CHANGED
+        return block_replies.CHANGED
     commands = block.commands
     if commands and commands[0][0] == listings.LISTED:
         checks = list(takewhile(lambda args: args[0] == listings.LISTED, paced(commands, 1)))
         present = records.shared(root, now_ms, committed_ms, 0, writes=False)
         present.leapt_ms = time.leapt_ms
         if not all(_is_listed(present, args, rights) for args in checks):
-            return answers.CHANGED
+            return block_replies.CHANGED
         commands = commands[len(checks) :]
     if block.at_ms:
         # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
         if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX:
-            return answers.CHANGED
+            return block_replies.CHANGED
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
-            return answers.CHANGED
+            return block_replies.CHANGED
     if commands and commands[0][0] == model.EFFECTS:
         if not _write_effects(records, root, commands[0], rights, moment):
-            return answers.CHANGED
+            return block_replies.CHANGED
         commands = commands[1:]
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
@@ -290,13 +290,13 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
-        deque(replies, 0)  # the script has them already, and they may be larger than a response
-        response = b""
+        deque(replies, 0)  # the script has them already, and they may be larger than a reply
+        reply = b""
     else:
-        response = encode_all(replies, block.protocol, _RESPONSE_BYTES_MAX)
-    records.work.spend(len(response) // _REPLY_BYTES_PER_US)
+        reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
+    records.work.spend(len(reply) // _REPLY_BYTES_PER_US)
     records.finish()
-    return response
+    return reply
 
 
 def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:

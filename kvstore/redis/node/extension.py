@@ -15,7 +15,7 @@ from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.redis.node.rights import could_forge, reach_of
-from kvstore.redis.protocol import answers
+from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.redis.touched import written_records
 from kvstore.state.access.rights import Rights
@@ -34,7 +34,7 @@ _FORBIDDEN = refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access
 
 class RedisExtension:
     prefix = REDIS_ROOT
-    needs_log = answers.NEEDS_LOG
+    needs_log = block_replies.NEEDS_LOG
     written_keys = staticmethod(written_records)
     clock = staticmethod(RedisClock)
     leapt_ms = staticmethod(time.leapt_at_most)

@@ -16,7 +16,7 @@ from kvstore.redis.arguments.registry import ADDS_NOTHING
 from kvstore.redis.gateway.cluster import pages
 from kvstore.redis.internal import uploads
 from kvstore.redis.node import commands
-from kvstore.redis.protocol import answers
+from kvstore.redis.protocol import block_replies
 from kvstore.state.access.keys import NODE
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.server.writes.test_quota import Setup
@@ -105,7 +105,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         expected = await redis.run(command)
         changes.append(tuple(change.encode().split()))
         with monkeypatch.context() as patch:
-            patch.setattr(commands, "_RESPONSE_BYTES_MAX", 900)
+            patch.setattr(commands, "_REPLY_BYTES_MAX", 900)
             assert await redis.run(command) == expected, read
         assert not changes, read
 
@@ -125,7 +125,7 @@ def _upload(node: Node, whole: Block) -> Block:
 def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
     node = Node()
     runs = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
-    assert node.run(runs, runs) == [b":700000\r\n", answers.REFUSED + uploads.GONE.encode()]
+    assert node.run(runs, runs) == [b":700000\r\n", block_replies.REFUSED + uploads.GONE.encode()]
     _upload(node, block("SET b " + "x" * 5000))
     node.now_ms += 60_000
     for _ in range(4):
@@ -151,7 +151,7 @@ def test_an_upload_does_not_run_if_somebody_has_changed_its_records() -> None:
     runs = _upload(node, block("SET a " + "x" * 5000))
     (piece,) = filter(lambda key: b"*members/" in key, node.keys())
     node.do(model.Put(piece, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
-    assert node.run(runs, block("DBSIZE")) == [answers.REFUSED + uploads.GONE.encode(), b":0\r\n"]
+    assert node.run(runs, block("DBSIZE")) == [block_replies.REFUSED + uploads.GONE.encode(), b":0\r\n"]
 
 
 def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
@@ -201,7 +201,7 @@ def test_a_page_needs_no_clock() -> None:
     node.run(block("SET a 1 PX 10"), block("DEL a"))
     request = RunCommands(ROOT, (block("_AT 1", "GET a", at_ms=node.now_ms), block("GET a")))
     result = codec.decode_result(node.machine.run_commands(request, 0, None))
-    assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", answers.NEEDS_LOG))
+    assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", block_replies.NEEDS_LOG))
 
 
 def test_a_block_writes_more_records_than_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:

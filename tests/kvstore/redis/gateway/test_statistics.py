@@ -16,7 +16,7 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import ANYBODY, Block, Delete, Put, SetAccess
 from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.connections.statistics import Statistics
-from kvstore.redis.protocol import answers
+from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import decode_record
 from kvstore.state.access.keys import NODE
 from kvstore.state.mvcc import Records
@@ -35,7 +35,7 @@ _COMMANDS = (
 
 def counts_of(node: Node) -> Any:
     reader = hiredis.Reader()
-    reader.feed(node.look(Block(0, 2, answers.STATISTICS))[0])
+    reader.feed(node.look(Block(0, 2, block_replies.STATISTICS))[0])
     return reader.gets()
 
 

@@ -14,7 +14,7 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
 from kvstore.redis.gateway.scripts.texts import Texts
-from kvstore.redis.protocol import answers
+from kvstore.redis.protocol import block_replies
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
 from tests.support.fakes.gateway import OwnGateway
@@ -42,13 +42,13 @@ async def test_a_missing_key_that_is_watched_may_not_come_and_go(tmp_path: Path)
 
 @pytest.mark.parametrize("command", [(b"GET", b"a"), (b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"a")])
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("lost")])
-async def test_a_read_may_always_be_sent_again(command: tuple[bytes, ...], failure: KvError) -> None:
+async def test_a_read_may_always_be_retried(command: tuple[bytes, ...], failure: KvError) -> None:
     """A script reads first. A read that has to go through the log is sent like a write, but it changes nothing."""
     client = SilentClient()
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
     with gateway.connected() as redis:
         running = asyncio.create_task(redis.run(command))
-        for outcome in (CommandsResult(1, (answers.NEEDS_LOG,)), failure):
+        for outcome in (CommandsResult(1, (block_replies.NEEDS_LOG,)), failure):
             while not client.sent:
                 await asyncio.sleep(0.001)
             *_, future = client.sent.pop()
