@@ -8,13 +8,13 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import compare, core, http, micro, redis_gateway, summary, tail
-from bench.arguments import absolute
-from bench.core import Options
-from bench.exits import exit_code
-from bench.results import Report
-from bench.sale import command as sale
-from bench.workloads import Kind
+from bench import micro
+from bench.commands import compare, core, http, redis_gateway, sale, summary, tail
+from bench.commands.core import Options
+from bench.common.arguments import absolute
+from bench.common.exits import exit_code
+from bench.common.results import Report
+from bench.store.workloads import Kind
 
 
 def main() -> int:

@@ -14,16 +14,17 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench import http, load, workloads
-from bench.cluster import MeasuredCluster, prepare
-from bench.exits import exit_code
-from bench.http import _rounds
-from bench.results import BenchError, Measurement
+from bench.commands import http
+from bench.commands.http import _rounds
+from bench.common.cluster import MeasuredCluster, prepare
+from bench.common.exits import exit_code
+from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
 from bench.sale.shop import OurShop
-from bench.shop import OurService
-from bench.websystem import Workload
-from bench.wrk import Wrk
+from bench.store import load, workloads
+from bench.web.shop import OurService
+from bench.web.websystem import Workload
+from bench.web.wrk import Wrk
 
 KEYS = 2000  # as in `python -m bench core`
 # Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.

@@ -6,8 +6,8 @@ from itertools import islice
 
 from msgspec import Raw
 
-from bench import workloads
-from bench.workloads import Kind
+from bench.store import workloads
+from bench.store.workloads import Kind
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import OpenSession, SessionResult
 from kvstore.state.machine import DATA, Machine

@@ -13,9 +13,9 @@ import pytest
 from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench import workloads
 from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, Entries
-from bench.workloads import Kind
+from bench.store import workloads
+from bench.store.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.model import Range
 from kvstore.server.assembly import open_machine

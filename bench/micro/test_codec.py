@@ -6,7 +6,7 @@ from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, encoded_batch, encoded_requests
-from bench.workloads import Kind
+from bench.store.workloads import Kind
 from kvstore.protocol import codec, model, versions
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench import workloads
+from bench.store import workloads
 from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 10_000

@@ -15,13 +15,12 @@ import msgspec
 import uvloop
 from msgspec import Struct, field
 
-from bench import load, workloads
-from bench.load import Load, Point
-from bench.peers import etcd_grpc
+from bench.common.processes import require, run_tool
+from bench.common.results import BenchError, Measurement
 from bench.peers.peer import Durations
-from bench.processes import require, run_tool
-from bench.results import BenchError, Measurement
-from bench.workloads import Kind
+from bench.store import etcd_grpc, load, workloads
+from bench.store.load import Load, Point
+from bench.store.workloads import Kind
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, wait_until
 

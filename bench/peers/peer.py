@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
-from bench.results import Measurement
+from bench.common.results import Measurement
 
 
 class Peer(Protocol):

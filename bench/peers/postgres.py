@@ -19,12 +19,13 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench import machine, workloads
+from bench.common import machine
+from bench.common.processes import run_tool
+from bench.common.results import BenchError, Measurement, percentile
 from bench.peers import postgres_server
 from bench.peers.peer import Durations
 from bench.peers.postgres_server import DATABASE, PostgresServer
-from bench.processes import run_tool
-from bench.results import BenchError, Measurement, percentile
+from bench.store import workloads
 
 SYSTEM = "PostgreSQL (1 node, pgbench)"
 CONNECTIONS = 64

@@ -14,9 +14,9 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import machine
-from bench.processes import require, run_tool
-from bench.results import BenchError
+from bench.common import machine
+from bench.common.processes import require, run_tool
+from bench.common.results import BenchError
 from tests.support.rig.process import Process, wait_until
 
 DATABASE = "postgres"

@@ -10,10 +10,11 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench import machine, workloads
+from bench.common import machine
+from bench.common.processes import require, run_tool
+from bench.common.results import BenchError, Measurement
 from bench.peers.peer import Durations
-from bench.processes import require, run_tool
-from bench.results import BenchError, Measurement
+from bench.store import workloads
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
 

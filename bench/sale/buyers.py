@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec import Struct
 
-from bench.results import BenchError
+from bench.common.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.orders import Order
 from services.contracts.states import AT_THE_PROVIDER

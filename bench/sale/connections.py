@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from typing import cast
 
-from bench.results import BenchError
+from bench.common.results import BenchError
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _CODE = re.compile(rb'"code": *"(\w+)"')

@@ -7,10 +7,10 @@ import math
 from collections.abc import Sequence
 from statistics import median
 
-from bench import markdown
-from bench.cluster import NODES
-from bench.markdown import number
-from bench.results import Measurement
+from bench.common import markdown
+from bench.common.cluster import NODES
+from bench.common.markdown import number
+from bench.common.results import Measurement
 
 RATES = (1_000, 10_000, 100_000)
 # Plan for cores that are half busy. The rest is for peaks, backups, and a node that catches up.

@@ -19,8 +19,8 @@ import msgspec
 import uvloop
 from msgspec import Struct
 
-from bench import machine
-from bench.results import BenchError, Measurement
+from bench.common import machine
+from bench.common.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order

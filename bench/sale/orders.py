@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from bench.results import BenchError
+from bench.common.results import BenchError
 from bench.sale.system import Product
-from bench.websystem import PRICE
+from bench.web.websystem import PRICE
 
 # Enough that no row of a peer's stock is a bottleneck. `python -m bench http` measures one hot product.
 PRODUCTS = 100

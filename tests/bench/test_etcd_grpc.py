@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from bench.peers import etcd_grpc
+from bench.store import etcd_grpc
 
 DATA, HEADERS, WINDOW_UPDATE, END_STREAM = 0, 1, 8, 1
 

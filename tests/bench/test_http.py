@@ -15,14 +15,15 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
-from bench import http, people
-from bench.http import OURS, check_taken, options_of, thresholds
+from bench.commands import http
+from bench.commands.http import OURS, check_taken, options_of, thresholds
+from bench.common.results import BenchError, Measurement
 from bench.peers.web import fastapi, flask, users
 from bench.peers.web.tokens import LOOK_EVERY_S, Refused, TokenCheck
-from bench.people import Customer, People
-from bench.results import BenchError, Measurement
-from bench.websystem import SKU, Workload
-from bench.wrk import Wrk
+from bench.web import people
+from bench.web.people import Customer, People
+from bench.web.websystem import SKU, Workload
+from bench.web.wrk import Wrk
 from services.shared.auth.public_keys import COPY_KEY, FetchedKeys
 from services.shared.auth.tokens import ISSUER, Audience, Role, Tokens
 from services.shared.store.records import encode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import join
+from bench.store import join
 from kvstore.cli.logs import server_log
 
 

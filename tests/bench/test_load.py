@@ -11,14 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from bench import load, machine, report, workloads
-from bench.core import open_peers
-from bench.load import Load, Point
+from bench.commands import report
+from bench.commands.core import open_peers
+from bench.common import machine
+from bench.common.processes import require
+from bench.common.results import BenchError, Measurement, merge_rounds, percentile
 from bench.peers import etcd, postgres
 from bench.peers.peer import Durations
-from bench.processes import require
-from bench.results import BenchError, Measurement, merge_rounds, percentile
-from bench.workloads import Kind
+from bench.store import load, workloads
+from bench.store.load import Load, Point
+from bench.store.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.model import Add, Put, Txn
 from tests.support.rig.cluster import free_ports
@@ -34,7 +36,7 @@ def answerer(tmp_path: Path) -> Iterator[StartAnswerer]:
 
         def start(*arguments: str) -> tuple[str, int]:
             (port,) = free_ports(1)
-            server = Process(tmp_path / "answerer.log", python("bench.answerer", str(port), *arguments))
+            server = Process(tmp_path / "answerer.log", python("bench.store.answerer", str(port), *arguments))
             ends.enter_context(server).wait_for_port(port)
             return f"127.0.0.1:{port}", server.pid
 

@@ -16,12 +16,12 @@ from fastapi import FastAPI, Request, Response
 from httpx2 import ASGITransport, AsyncClient
 from httpx2 import Response as Reply
 
+from bench.common.results import BenchError
 from bench.peers import postgres_server
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi, orders, sale, sales, worker
 from bench.peers.web.orders import Line, Orders, Placement
-from bench.results import BenchError
-from bench.websystem import PRICE, SKU, STOCK
+from bench.web.websystem import PRICE, SKU, STOCK
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.sealing import KEY_BYTES, DataKey
 from tests.bench.test_http import RING, Clock, header

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from rich.console import Console
 from rocksdict import Rdict
 
-from bench import compare, report, side, summary, tables, tail
-from bench.paced import Latencies, Write
+from bench import side
+from bench.commands import compare, report, summary, tables, tail
+from bench.commands.tail import EtcdRound, Round, Span, Tail
+from bench.common.results import BenchError, Machine, Measurement, Report
 from bench.peers import etcd, postgres
-from bench.results import BenchError, Machine, Measurement, Report
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD
-from bench.tail import EtcdRound, Round, Span, Tail
+from bench.store.paced import Latencies, Write
 from tests.support.rig.cluster import ROOT
 
 

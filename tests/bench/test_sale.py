@@ -12,8 +12,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from bench.results import BenchError, Measurement
-from bench.sale import command, orders
+from bench.commands import sale as command
+from bench.common.results import BenchError, Measurement
+from bench.sale import orders
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.shop import check_counts

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from bench import machine
+from bench.common import machine
+from bench.common.results import BenchError
 from bench.peers import postgres_server
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import orders
-from bench.people import People
-from bench.results import BenchError
-from bench.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
+from bench.web.people import People
+from bench.web.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
 from services.users.authentication.signing_keys import KeyRing
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python

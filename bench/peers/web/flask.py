@@ -12,11 +12,11 @@ from pathlib import Path
 
 from redis import Redis
 
-from bench import machine
+from bench.common import machine
+from bench.common.processes import require
 from bench.peers.web import users
-from bench.people import People
-from bench.processes import require
-from bench.websystem import PROCESSES, Workload, wait_ready
+from bench.web.people import People
+from bench.web.websystem import PROCESSES, Workload, wait_ready
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python, wait_until
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import aiohttp
 
-from bench import machine
+from bench.common import machine
+from bench.common.results import BenchError
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi, orders, sales, worker
-from bench.results import BenchError
 from bench.sale.system import Setup
-from bench.websystem import STOCK, wait_ready
+from bench.web.websystem import STOCK, wait_ready
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import Books, ProviderUnknown
 from services.shared.events.signatures import new_secret

@@ -25,7 +25,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from bench.results import percentile
+from bench.common.results import percentile
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos.faults import Disaster, Fault, KillLeader
 from tests.campaigns.chaos.features.base import Feature, Site

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 import msgspec
 
-from bench.results import percentile
+from bench.common.results import percentile
 
 WINDOW_S = 0.1
 # Percentiles of latency need some hundred operations, so these windows are longer.

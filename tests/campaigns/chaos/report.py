@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from bench.results import percentile
+from bench.common.results import percentile
 from tests.campaigns.chaos.meter import Kind, Latency, Meter, Span, Throughput, by_kind, latency, throughput
 from tests.campaigns.runner import clock, table
 

@@ -29,7 +29,7 @@ import redis
 from msgspec import Struct
 from rich.console import Console
 
-from bench.arguments import between
+from bench.common.arguments import between
 from tests.campaigns.redis_suites.flows import FLOWS
 from tests.campaigns.redis_suites.killed_cluster import Kills, killed_cluster
 from tests.campaigns.redis_suites.load.queues import QUEUES

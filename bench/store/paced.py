@@ -14,8 +14,8 @@ from collections.abc import Callable, Coroutine
 
 from msgspec import Struct
 
-from bench import bulk
-from bench.results import BenchError, percentile
+from bench.common.results import BenchError, percentile
+from bench.store import bulk
 
 # Writes a value to a key: `Client.put`, or the same for a peer.
 Put = Callable[[bytes, bytes], Coroutine[None, None, object]]

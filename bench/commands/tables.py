@@ -11,17 +11,17 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from bench import compare, http, markdown, report, tail
-from bench.compare import Comparison
-from bench.markdown import number
-from bench.paced import Latencies
+from bench.commands import compare, http, report, sale, tail
+from bench.commands.compare import Comparison
+from bench.common import markdown
+from bench.common.markdown import number
+from bench.common.results import BenchError, Measurement, Report, median_p50_ms, median_per_second, merge_rounds, pick
 from bench.peers import etcd, postgres
 from bench.peers.web import fastapi, flask
-from bench.results import BenchError, Measurement, Report, median_p50_ms, median_per_second, merge_rounds, pick
-from bench.sale import command as sale
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
-from bench.websystem import Workload
+from bench.store.paced import Latencies
+from bench.web.websystem import Workload
 
 _T = TypeVar("_T")
 _OURS = (report.OURS, http.OURS)

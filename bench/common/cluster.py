@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Self
 
 import kvstore
-from bench.results import BenchError
+from bench.common.results import BenchError
 from kvstore.protocol import versions
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.process import wait_until

@@ -18,9 +18,9 @@ from msgspec import Struct
 from rich.console import Console
 from rich.table import Table
 
-from bench.cluster import MeasuredCluster
-from bench.processes import require, run_tool
-from bench.results import BenchError
+from bench.common.cluster import MeasuredCluster
+from bench.common.processes import require, run_tool
+from bench.common.results import BenchError
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python, wait_until
 

@@ -22,16 +22,18 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench import load, machine, report, workloads
-from bench.cluster import MeasuredCluster, leader_of, prepare
-from bench.load import Load, Point
+from bench.commands import report
+from bench.common import machine
+from bench.common.cluster import MeasuredCluster, leader_of, prepare
+from bench.common.processes import run_tool
+from bench.common.results import BenchError, Measurement, Report, write_json
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations, Peer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import Redis
-from bench.processes import run_tool
-from bench.results import BenchError, Measurement, Report, write_json
-from bench.workloads import Kind
+from bench.store import load, workloads
+from bench.store.load import Load, Point
+from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
@@ -124,7 +126,7 @@ class _Runner:
     def ceiling(self) -> Iterator[Measurement]:
         """Measure how many requests the generator can send, so that a reader sees whether it is the limit."""
         (port,) = free_ports(1)
-        with Process(self._scratch / "answerer.log", python("bench.answerer", str(port))) as server:
+        with Process(self._scratch / "answerer.log", python("bench.store.answerer", str(port))) as server:
             server.wait_for_port(port)
             for point in _CEILING:
                 pids = {"answerer": [server.pid]}

@@ -8,10 +8,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
-from bench.paced import Latencies
-from bench.results import Measurement
-from bench.tail import Tail
-from bench.workloads import Kind
+from bench.commands.tail import Tail
+from bench.common.results import Measurement
+from bench.store.paced import Latencies
+from bench.store.workloads import Kind
 
 _WIDTH_INCHES = 10
 

@@ -18,10 +18,10 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from bench import machine
-from bench.cluster import MeasuredCluster
-from bench.people import People
-from bench.websystem import (
+from bench.common import machine
+from bench.common.cluster import MeasuredCluster
+from bench.web.people import People
+from bench.web.websystem import (
     CURRENCY,
     PRICE,
     PROCESSES,

@@ -20,18 +20,21 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench import http, machine, markdown, people, report, side
-from bench.arguments import absolute, between, some_of
-from bench.load import Point
+from bench import side
+from bench.commands import http, report
+from bench.common import machine, markdown
+from bench.common.arguments import absolute, between, some_of
+from bench.common.processes import run_tool
+from bench.common.results import BenchError, Machine, Measurement, write_json
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations
 from bench.peers.web.fastapi import FastApi
-from bench.processes import run_tool
-from bench.results import BenchError, Machine, Measurement, write_json
 from bench.sale import measure as sale
-from bench.websystem import Workload
-from bench.workloads import Kind
-from bench.wrk import Wrk
+from bench.store.load import Point
+from bench.store.workloads import Kind
+from bench.web import people
+from bench.web.websystem import Workload
+from bench.web.wrk import Wrk
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 

@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from rich.console import Console
 from rich.table import Table
 
-from bench.peers import etcd, postgres
-from bench.results import (
+from bench.common.results import (
     Machine,
     Measurement,
     Report,
@@ -19,7 +18,8 @@ from bench.results import (
     merge_rounds,
     pick,
 )
-from bench.websystem import Workload
+from bench.peers import etcd, postgres
+from bench.web.websystem import Workload
 
 OURS = "kvstore (3 nodes)"
 GIVEN = "kvstore (at the given endpoints)"

@@ -9,8 +9,8 @@ from datetime import datetime
 import msgspec
 from msgspec import Struct
 
-from bench.cluster import MeasuredCluster
-from bench.results import BenchError
+from bench.common.cluster import MeasuredCluster
+from bench.common.results import BenchError
 from kvstore import NodeStatus
 
 _JOINED_S = 240.0

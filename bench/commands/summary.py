@@ -12,12 +12,12 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench import core, http, markdown, report, tables, tail
-from bench.arguments import absolute, between, some_of
-from bench.markdown import number
-from bench.results import merge_rounds, write_json
-from bench.sale import command as sale
-from bench.tables import Summary
+from bench.commands import core, http, report, sale, tables, tail
+from bench.commands.tables import Summary
+from bench.common import markdown
+from bench.common.arguments import absolute, between, some_of
+from bench.common.markdown import number
+from bench.common.results import merge_rounds, write_json
 from tests.support.rig.cluster import ROOT
 
 _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
@@ -93,7 +93,7 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     """Yield the paragraphs of the page, and write its plots into `out`."""
-    from bench import plots  # matplotlib is slow to import, and the other commands do not need it
+    from bench.commands import plots  # matplotlib is slow to import, and the other commands do not need it
 
     merged = merge_rounds(summary.measurements)
     yield "# Benchmark report"

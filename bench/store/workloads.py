@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from functools import cache
 
-from bench.peers import etcd_grpc
+from bench.store import etcd_grpc
 from kvstore.protocol import codec
 from kvstore.protocol.model import Add, Put, Range, Txn
 

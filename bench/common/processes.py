@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
-from bench.results import BenchError
+from bench.common.results import BenchError
 
 
 def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:

@@ -9,8 +9,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Protocol
 
-from bench.people import People
-from bench.results import BenchError
+from bench.common.results import BenchError
+from bench.web.people import People
 from tests.support.rig.process import Process, wait_until
 
 PROCESSES = 2  # processes that answer HTTP, for every system

@@ -22,14 +22,16 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench import machine, people, report
-from bench.arguments import absolute
+from bench.commands import report
+from bench.common import machine
+from bench.common.arguments import absolute
+from bench.common.results import BenchError, Measurement, Report, Threshold, median_per_second, pick
 from bench.peers.web import fastapi, flask
-from bench.people import People
-from bench.results import BenchError, Measurement, Report, Threshold, median_per_second, pick
-from bench.shop import OurService
-from bench.websystem import SKU, WebSystem, Workload
-from bench.wrk import Wrk
+from bench.web import people
+from bench.web.people import People
+from bench.web.shop import OurService
+from bench.web.websystem import SKU, WebSystem, Workload
+from bench.web.wrk import Wrk
 from services.shared.auth.tokens import Audience
 
 OURS = "kvstore's services (3 nodes)"

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
-from bench.results import BenchError
+from bench.common.results import BenchError
 from kvstore import KvError, Put
 
 KEY_BYTES = 15

@@ -4,7 +4,7 @@ It speaks the native protocol, stores nothing, and answers every request with su
 nothing about kvstore. Tests of the generator use it also: with `--refuse KIND` it refuses one kind of request, and
 the run must fail.
 
-`python -m bench.answerer PORT` serves on loopback until it is terminated.
+`python -m bench.store.answerer PORT` serves on loopback until it is terminated.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import cast
 import uvloop
 from msgspec import Raw
 
-from bench import workloads
+from bench.store import workloads
 from kvstore.protocol import codec
 from kvstore.protocol.model import (
     CloseSession,
@@ -87,7 +87,7 @@ async def serve(port: int, refuse: str) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="python -m bench.answerer", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(prog="python -m bench.store.answerer", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("port", type=int)
     parser.add_argument("--refuse", default="", choices=["", *(kind.__name__ for kind in _RESULTS)])
     options = parser.parse_args()

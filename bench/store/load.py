@@ -13,10 +13,11 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from bench import generator, machine
-from bench.generator import Outcome, Spec
-from bench.results import BenchError, Measurement, percentile
-from bench.workloads import Kind
+from bench.common import machine
+from bench.common.results import BenchError, Measurement, percentile
+from bench.store import generator
+from bench.store.generator import Outcome, Spec
+from bench.store.workloads import Kind
 
 # The time from the start signal until the warm-up begins. The generators only have to read one line.
 _START_S = 0.05
@@ -111,7 +112,7 @@ class _Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            cwd=Path(__file__).parent.parent,
+            cwd=Path(__file__).parents[2],
         )
 
     @property

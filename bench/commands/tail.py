@@ -28,17 +28,18 @@ from msgspec import Struct
 from rich.console import Console
 
 import kvstore
-from bench import bulk, join, load, markdown, paced, workloads
-from bench.arguments import absolute, between, some_of
-from bench.cluster import MeasuredCluster, prepare
-from bench.load import Load, Point
-from bench.markdown import number
-from bench.paced import Latencies, PacedWrites
-from bench.peers import etcd, etcd_grpc
+from bench.commands.report import MET, OURS, noise, threshold
+from bench.common import markdown
+from bench.common.arguments import absolute, between, some_of
+from bench.common.cluster import MeasuredCluster, prepare
+from bench.common.markdown import number
+from bench.common.results import BenchError, Measurement, Threshold, median_p50_ms, write_json
+from bench.peers import etcd
 from bench.peers.peer import Durations
-from bench.report import MET, OURS, noise, threshold
-from bench.results import BenchError, Measurement, Threshold, median_p50_ms, write_json
-from bench.workloads import Kind
+from bench.store import bulk, etcd_grpc, join, load, paced, workloads
+from bench.store.load import Load, Point
+from bench.store.paced import Latencies, PacedWrites
+from bench.store.workloads import Kind
 from kvstore import Client, Refused
 from tests.support.rig.cluster import run_command
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from bench.results import BenchError, Machine, percentile
+from bench.common.results import BenchError, Machine, percentile
 
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 

@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from rich.console import Console
 
-from bench.results import BenchError
+from bench.common.results import BenchError
 from kvstore import KvError
 from tests.support.rig.process import ProcessError
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from bench.processes import require, run_tool
-from bench.results import BenchError
+from bench.common.processes import require, run_tool
+from bench.common.results import BenchError
 
 # The time that wrk may need beyond its own duration. It starts and ends within milliseconds, or after its own timeout.
 _GRACE_S = 30.0

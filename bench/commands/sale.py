@@ -15,10 +15,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 from rich.console import Console
 
-from bench import compare, machine, markdown, report
-from bench.arguments import absolute, between, some_of
+from bench.commands import compare, report
+from bench.common import machine, markdown
+from bench.common.arguments import absolute, between, some_of
+from bench.common.results import BenchError, Measurement, write_json
 from bench.peers.web import sale as peer
-from bench.results import BenchError, Measurement, write_json
 from bench.sale import cores, orders
 from bench.sale.measure import BUYERS, Run, measure
 from bench.sale.shop import OurShop

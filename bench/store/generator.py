@@ -8,7 +8,7 @@ Requests are encoded beforehand, and a response is read with one `unpack` of a f
 layout is decoded by the codec. Every response but success ends the run with its code and message. etcd gets
 the same load from the same process, over gRPC.
 
-`bench.load` starts it as a child: `python -m bench.generator SPEC`. It connects, prints `ready`, and reads the line
+`bench.store.load` starts it as a child: `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the line
 `START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the responses between these two
 moments. It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
 """
@@ -30,10 +30,9 @@ import msgspec
 import uvloop
 from msgspec import Raw, Struct
 
-from bench import workloads
-from bench.peers import etcd_grpc
-from bench.results import BenchError
-from bench.workloads import Kind
+from bench.common.results import BenchError
+from bench.store import etcd_grpc, workloads
+from bench.store.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import Refused

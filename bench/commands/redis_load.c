@@ -4,7 +4,7 @@
 
    In the command, __rand__ is replaced by a random number with 12 digits, as redis-benchmark does. With REPLICAS above 0,
    each command is followed by WAIT, and counts when this number of replicas has confirmed it. redis-benchmark cannot do that.
-   bench/redis_gateway.py compiles and runs this. */
+   bench/commands/redis_gateway.py compiles and runs this. */
 
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
