@@ -15,6 +15,7 @@ import msgspec
 from rich.console import Console
 
 from bench.commands import http
+from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS, USERS
 from bench.commands.http import _rounds
 from bench.common.cluster import MeasuredCluster, prepare
 from bench.common.exits import exit_code
@@ -26,11 +27,6 @@ from bench.web.shop import OurService
 from bench.web.websystem import Workload
 from bench.web.wrk import Wrk
 
-KEYS = 2000  # as in `python -m bench core`
-# Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
-USERS = 250
-PRICED_SALES = "paid sales with tax, shipping and a coupon"
-SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
 # The options of each kind of sale.
 _SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 

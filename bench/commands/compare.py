@@ -20,7 +20,6 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench import side
 from bench.commands import http, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute, between, some_of
@@ -39,11 +38,16 @@ from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
 TREE = "working tree"
+KEYS = 2000  # as in `python -m bench core`
+# Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
+USERS = 250
+PRICED_SALES = "paid sales with tax, shipping and a coupon"
+SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
 # Name on the command line -> workload, connections, peer.
 _WORKLOADS = {
     "sale": (sale.WORKLOAD, sale.BUYERS, ""),
-    "sale-priced": (side.PRICED_SALES, sale.BUYERS, ""),
-    "sale-documents": (side.SALES_WITH_DOCUMENTS, sale.BUYERS, ""),
+    "sale-priced": (PRICED_SALES, sale.BUYERS, ""),
+    "sale-documents": (SALES_WITH_DOCUMENTS, sale.BUYERS, ""),
     "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
@@ -148,7 +152,7 @@ def _extract(commit: str, tree: Path) -> str:
 
 def _turns(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[tuple[int, str, _Measure]]:
     """Yield the round, the system and the function of each measurement, in their order."""
-    durations = Durations(side.KEYS, min(2, options.window), options.window)
+    durations = Durations(KEYS, min(2, options.window), options.window)
     for turn in range(options.rounds):
         for name in options.workloads:
             workload, connections, peer = _WORKLOADS[name]
@@ -173,7 +177,7 @@ def _tree(system: str, tree: Path, workload: str, connections: int, durations: D
 
 def _fastapi(durations: Durations, data: Path) -> Measurement:
     options = http.Options(peers=(), warmup_s=durations.warmup_s, window_s=durations.window_s)
-    peer, everyone = FastApi(), people.make(side.USERS)
+    peer, everyone = FastApi(), people.make(USERS)
     with ExitStack() as stack:
         stack.callback(peer.stop)
         peer.start(data, everyone)

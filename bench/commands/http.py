@@ -153,8 +153,7 @@ def thresholds(measurements: Sequence[Measurement]) -> tuple[Threshold, ...]:
 def _rounds(
     systems: Sequence[WebSystem], options: Options, wrk: Wrk, scratch: Path, console: Console
 ) -> Iterator[Measurement]:
-    """Yield the measurement of each system in each round. `side.py` calls this in older commits too, so keep its name
-    and its parameters."""
+    """Yield the measurement of each system in each round."""
     for turn in range(options.rounds):
         directory = scratch / f"round-{turn}"
         directory.mkdir(mode=0o711)

@@ -8,7 +8,7 @@ Requests are encoded beforehand, and a response is read with one `unpack` of a f
 layout is decoded by the codec. Every response but success ends the run with its code and message. etcd gets
 the same load from the same process, over gRPC.
 
-`bench.store.load` starts it as a child: `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the line
+`load.py` starts it as a child: `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the line
 `START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the responses between these two
 moments. It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
 """
