@@ -21,7 +21,7 @@ from bench.common.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.orders import Order
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.payments.results import WAIT_MAX_S
+from services.orders.payments.waiting_requests import WAIT_MAX_S
 from services.shared.auth.tokens import TOKEN_TTL_S, Role
 from services.users.authentication.signing_keys import KeyRing
 

@@ -32,7 +32,7 @@ from bench.web.websystem import (
     send,
     wait_ready,
 )
-from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service

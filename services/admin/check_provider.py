@@ -1,4 +1,5 @@
-"""Runs the contract tests of `services/orders/providers/contract.py` against one adapter, and prints the results."""
+"""Runs the contract tests of `services/orders/providers/contract_tests.py` against one adapter, and prints the
+results."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from typing import Any, Final
 import aiohttp
 import click
 
-from services.orders.providers.contract import CHECKS, ContractBroken, Rig
+from services.orders.providers.contract_tests import CHECKS, ContractBroken, Rig
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
 from services.shared.http.connections import outgoing

@@ -59,7 +59,7 @@ async def is_disputed_now(paid: PaidShop, path: str) -> bool:
 
 async def days_later(paid: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the order's job of erasure with a clock that is ahead."""
-    for module in ("order.order_store", "job_handlers"):
+    for module in ("order.order_store", "payments.payment_jobs"):
         monkeypatch.setattr(f"services.orders.{module}.now_ms", lambda: now_ms() + days * DAY_MS)
     job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])
     await paid.shop.store.txn(success=[job])

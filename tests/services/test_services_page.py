@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 import kvstore
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.contracts.orders import HoldReason
-from services.orders import job_handlers
+from services.orders.payments import payment_jobs
 from services.orders.providers.loading import load_providers
 from services.orders.providers.provider import Provider
 from services.orders.rules.draft import ATTENTION_CODES_MAX
@@ -124,7 +124,7 @@ def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:
 def test_every_reason_code_of_a_job_is_explained() -> None:
     """These are the codes with which a job can be parked, and those with which an order can need attention."""
     table = TEXT[TEXT.index("## Background work") :].partition("\n## ")[0]
-    explained = [*job_handlers.PARK_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
+    explained = [*payment_jobs.PARK_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
     assert len(explained) == len(set(explained))
     assert set(explained) == set(_reason_codes())
 
@@ -149,9 +149,9 @@ def _reason_codes() -> Iterator[str]:
                     yield _constant(tree, first.id)
     # These are passed on under other names.
     yield from (
-        job_handlers.VOID_REFUSED,
-        job_handlers.PROVIDER_REFUSED,
-        job_handlers.KEY_REUSED,
+        payment_jobs.VOID_REFUSED,
+        payment_jobs.PROVIDER_REFUSED,
+        payment_jobs.KEY_REUSED,
         mailers.MAILER_FAILED,
         mailers.EMAIL_REFUSED,
         mailers.TEMPLATE_FAILED,

@@ -15,7 +15,7 @@ from services.contracts.catalogue.products import QUANTITY_MAX
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.checkout.bodies import Quotes, cart_body, cart_item
+from services.orders.checkout.cart_bodies import Quotes, cart_body, cart_item
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
 from services.orders.checkout.placement import LineItemInput
 from services.orders.prices.pricing import NOBODY, Code, Shopper

@@ -38,7 +38,7 @@ from services.orders.fulfilment.blocks import block_keys
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, no_order
-from services.orders.payments.results import PaymentResults
+from services.orders.payments.waiting_requests import PaymentResults
 from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports

@@ -1,8 +1,8 @@
 """Endpoints of payments and refunds, and of the provider's webhooks.
 
 No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients wait for the result
-(`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
-effect: a worker asks the provider about the payment now.
+(`payments/waiting_requests.py`), or follow the order's events. A webhook, and a customer who comes back from the bank,
+have the same effect: a worker asks the provider about the payment now.
 
 Most webhooks only repeat the provider's response to a request of the shop. They need nothing, not even a read, also if
 they come before that answer: the job that sent the request stays until the response is stored.
@@ -33,12 +33,12 @@ from services.contracts.orders import (
     RefundLine,
 )
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.checkout.budget import UnpaidBudget
+from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.fulfilment.blocks import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.results import WAIT_MAX_S, PaymentResults
+from services.orders.payments.waiting_requests import WAIT_MAX_S, PaymentResults
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
 from services.orders.records.orders import Payment, Refund, Reservation, part_key

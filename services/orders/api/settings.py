@@ -39,7 +39,7 @@ from services.contracts.shop import (
 )
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.resizing import image_of_upload
-from services.orders.checkout.budget import BUDGET_KEY, StoredBudget, budget_in
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.survey import ShopSurvey

@@ -13,7 +13,8 @@ It writes
 - the stock of each product: `Add(on_hand, -quantity, min=0)` and `Add(reserved, +quantity)`. The quantities of one
   product are summed first. If there is too little stock, the store refuses the whole transaction. If the stock of a
   product is not counted, nothing is written for it;
-- the counts of unpaid orders, unless the order is paid at once. The store refuses them above the budget (`budget.py`);
+- the counts of unpaid orders, unless the order is paid at once. The store refuses them above the budget
+  (`unpaid_budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
@@ -44,7 +45,6 @@ from services.contracts.states import ORDER, OrderEvent
 from services.orders.api.payments import PaymentInput
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
-from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import (
     CartLine,
     Carts,
@@ -55,6 +55,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
+from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, Pricing, Shopper

@@ -15,7 +15,7 @@ from typing import Final
 
 import kvstore
 from services.contracts.email_addresses import inbox_of
-from services.orders.checkout.budget import BUDGET_KEY, budget_in
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_in
 from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
 from services.orders.rules.notifications import OrderEmail

@@ -9,7 +9,7 @@ while. A guest counts as a customer, by the network address (`order/contacts.py`
 - The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
   page ends without a payment. The provider limits the attempts on one page.
 
-Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). The
+Each process counts in its memory, but it sees the payments of all processes by its watch (`waiting_requests.py`). The
 declines are also in the store (`records/declined_cards.py`), and a process reads them when its watch begins. So a sale
 without a decline costs the store nothing. Cards that reach several processes in the same moment may pass before these
 hear of each other. The sender then waits so much longer.

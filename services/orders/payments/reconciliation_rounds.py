@@ -9,7 +9,7 @@ reads one page of orders, and writes a job for each order's payment, as a webhoo
 a short pause, or at the end of a round, an hour after the round began.
 
 So the number of requests to the provider has a limit, however many orders there are. With more orders, a round only
-takes longer. A provider that lists its events does not depend on that: see `changes.py`.
+takes longer. A provider that lists its events does not depend on that: see `lost_webhooks.py`.
 
 The same rounds find the parcels that were shipped long ago (`fulfilment/old_parcels.py`).
 """

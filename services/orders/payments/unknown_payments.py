@@ -18,7 +18,6 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Again, JobRun
 from services.contracts.shop import Alarm, UnknownPaymentBody
-from services.orders.providers.pace import Pace
 from services.orders.providers.provider import (
     Books,
     ChargeEntry,
@@ -29,6 +28,7 @@ from services.orders.providers.provider import (
     is_request_key,
     parts_of_key,
 )
+from services.orders.providers.rate_limit import Pace
 from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import readable
 from services.orders.records.orders import decode_payment, part_key

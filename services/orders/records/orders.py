@@ -17,9 +17,9 @@
 | `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
-| `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/budget.py` |
+| `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
-| `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
+| `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `jobs.py` |
 
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
 digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
@@ -84,7 +84,7 @@ class StockHeld(StrEnum):
 
 
 class Reservation(StrEnum):
-    """How long an unpaid order keeps its goods from other customers. `checkout/budget.py` explains each kind."""
+    """How long an unpaid order keeps its goods from other customers. `checkout/unpaid_budget.py` explains each kind."""
 
     PAYING = "paying"
     LARGE = "large"

@@ -1,5 +1,5 @@
 """The counts of the unpaid orders. The transaction that changes an order also changes its counts.
-`checkout/budget.py` has their limits.
+`checkout/unpaid_budget.py` has their limits.
 
 | key, after `orders/budget/count/` | counts |
 |---|---|

@@ -7,7 +7,7 @@
 - A payment may be *unwanted*: the order was cancelled while the payment was in progress, for example. Then its money
   goes back: an authorised amount is voided, a captured one is refunded.
 - A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
-  the provider (`job_handlers.py`).
+  the provider (`payments/payment_jobs.py`).
 - A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
   the job. So only a response of the provider ends it. After that answer, a late copy of the request has no effect.
 - A bank transfer and cash on delivery have no provider that tells of money. Staff do: `mark_paid`, `settle_outside`.

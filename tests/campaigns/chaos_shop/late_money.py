@@ -21,7 +21,7 @@ from demo.shoppers.ledger import Ledger
 from services.contracts.orders import HoldReason
 from services.contracts.states import LIVE, PaymentState, RefundState
 from services.orders.order.order_store import OrderStore
-from services.orders.payments.changes import CHANGES_JOB
+from services.orders.payments.lost_webhooks import CHANGES_JOB
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
 from services.orders.records.orders import ATTENTION, PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
 from services.orders.rules.draft import PAYMENT_JOB

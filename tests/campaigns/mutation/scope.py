@@ -28,7 +28,7 @@ MODULES = (
     "services/orders/prices/pricing.py",
     "services/orders/records/prices.py",
     "services/orders/prices/terms.py",
-    "services/orders/job_handlers.py",
+    "services/orders/payments/payment_jobs.py",
     "services/users/accounts/administration.py",
     "services/users/authentication/credentials.py",
     "services/users/erasure/erasure.py",

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from jsonschema import ValidationError
 
-from services.orders.providers.contract import CHECKS, Check
+from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi

@@ -21,7 +21,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from services.orders.providers.contract import Rig
+from services.orders.providers.contract_tests import Rig
 from services.orders.providers.provider import Authorise, Lookup, Operation, RequiresAction, request_key
 from services.orders.providers.stripe import API_VERSION, KEY_FIELD, StripeProvider
 from tests.support.patience import PATIENCE_S

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
-from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget
 from services.orders.records.products import decode_item, item_key
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import ISSUER, TOKEN_TTL_S, Audience, Role

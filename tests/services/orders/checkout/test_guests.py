@@ -14,7 +14,7 @@ import kvstore
 from services.admin.audit.run import audit
 from services.orders.order import contacts
 from services.orders.payments.declines import Declines
-from services.orders.payments.results import PaymentResults
+from services.orders.payments.waiting_requests import PaymentResults
 from services.orders.records.orders import address_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms

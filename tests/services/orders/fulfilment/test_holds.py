@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from services.admin.audit.run import audit
 from services.orders.fulfilment import blocks
-from services.orders.payments import changes
+from services.orders.payments import lost_webhooks as changes
 from services.shared.auth.tokens import Role, mailbox_hash
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data

@@ -365,7 +365,7 @@ async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
 ) -> None:
     """In the past, each return of a customer from the bank added a job that was retried for hours."""
     monkeypatch.setattr(
-        "services.orders.job_handlers.POLL_AGAIN_MS", 10**13
+        "services.orders.payments.payment_jobs.POLL_AGAIN_MS", 10**13
     )  # the whole test happens within one such interval
     order = await _paid(paid)
     await paid.stop_workers()

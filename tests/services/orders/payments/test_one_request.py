@@ -13,7 +13,8 @@ import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
 from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import inbox, results
+from services.orders.payments import inbox
+from services.orders.payments import waiting_requests as results
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign

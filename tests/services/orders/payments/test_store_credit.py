@@ -25,7 +25,7 @@ from services.contracts.credit import (
     response_id,
 )
 from services.orders.order.order_store import OrderStore
-from services.orders.providers.contract import CHECKS, Rig
+from services.orders.providers.contract_tests import CHECKS, Rig
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.provider import (
     Authorise,

@@ -11,7 +11,7 @@ import pytest
 
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
-from services.orders.providers.contract import (
+from services.orders.providers.contract_tests import (
     CHECKS,
     ContractBroken,
     Rig,

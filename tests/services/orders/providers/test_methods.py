@@ -13,11 +13,10 @@ import kvstore
 from demo.sandbox.adapter import CARD
 from demo.sandbox.webhooks import Webhooks
 from services.admin.audit.run import audit
-from services.orders import job_handlers
 from services.orders.checkout import placement
 from services.orders.fulfilment import old_parcels
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import reconciliation_rounds
+from services.orders.payments import payment_jobs, reconciliation_rounds
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.orders.records.unpaid_counts import ORDERS_KEY
@@ -343,7 +342,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     await getattr(provider, operation)(request)
     before = await paid.charges()
     await control(paid, "forget-keys")
-    monkeypatch.setattr(job_handlers, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
+    monkeypatch.setattr(payment_jobs, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
     monkeypatch.setattr(provider, operation, None)  # a second request would park the job
     paid.start_patient_worker()
     await paid.becomes(

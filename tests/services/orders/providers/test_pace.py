@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import kvstore
 from demo.sandbox.adapter import CARD
-from services.orders.providers.pace import Pace
+from services.orders.providers.rate_limit import Pace
 from tests.support.shop.paid_shop import PaidShop
 
 

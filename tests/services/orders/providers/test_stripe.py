@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.admin.audit.run import audit
-from services.orders.payments import changes
-from services.orders.providers.contract import CHECKS
+from services.orders.payments import lost_webhooks as changes
+from services.orders.providers.contract_tests import CHECKS
 from services.orders.providers.provider import (
     Declined,
     InvalidWebhook,

@@ -393,7 +393,7 @@ class OrderRules(RuleBasedStateMachine):
             if job.kind == "expire" and job.due_ms <= self.now_ms:
                 self.do(job, "", 0, lost=False)
 
-    # --- workers, like those in `job_handlers.py` --------------------------------------------------------------------
+    # --- workers, like those in `payment_jobs.py` --------------------------------------------------------------------
 
     @rule(
         choice=st.integers(0, 9), outcome=outcomes, less=st.sampled_from([0, 0, 0, 1]),

@@ -9,8 +9,8 @@ import pytest
 
 from demo.sandbox.adapter import CARD
 from services.contracts.orders import CaptureMode, LineItem
-from services.orders import job_handlers
 from services.orders.order import order_store
+from services.orders.payments import payment_jobs
 from services.orders.privacy.erasure import forget
 from services.orders.providers.provider import (
     Charge,
@@ -40,10 +40,10 @@ REFUNDED = charged(TOTAL, refund="re")
 @pytest.fixture
 def story(monkeypatch: pytest.MonkeyPatch) -> OrderStory:
     story = OrderStory()
-    for module in (order_store, job_handlers):
+    for module in (order_store, payment_jobs):
         monkeypatch.setattr(module, "now_ms", lambda: story.now_ms)
-    monkeypatch.setattr(job_handlers, "traceparent", lambda: TRACE)
-    monkeypatch.setattr(job_handlers, "_POLLS_MAX", 2)
+    monkeypatch.setattr(payment_jobs, "traceparent", lambda: TRACE)
+    monkeypatch.setattr(payment_jobs, "_POLLS_MAX", 2)
     for name, limit in {"REFUNDS_MAX": 3, "PAYMENTS_MAX": 3}.items():
         monkeypatch.setattr(payment_rules, name, limit)
     for name, limit in {"SHIPMENTS_MAX": 3, "RETURNS_MAX": 3, "OPEN_RETURNS_MAX": 2}.items():

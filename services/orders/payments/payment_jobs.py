@@ -30,7 +30,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
-from services.orders.checkout.budget import UnpaidBudget
+from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import (
@@ -42,14 +42,13 @@ from services.orders.invoices.issuing import (
     issue_failed,
 )
 from services.orders.order.order_store import OrderStore
-from services.orders.payments.changes import CHANGES_JOB, read_changes
 from services.orders.payments.inbox import Inbox
+from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
 from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import by_name
-from services.orders.providers.pace import Pace
 from services.orders.providers.provider import (
     Ability,
     Authorise,
@@ -70,6 +69,7 @@ from services.orders.providers.provider import (
     Void,
     request_key,
 )
+from services.orders.providers.rate_limit import Pace
 from services.orders.records.invoices import ISSUE_JOB
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
