@@ -12,7 +12,7 @@ from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
 from services.contracts.states import MACHINES
-from services.orders.payments.payment_jobs import PARK_REASONS
+from services.orders.jobs import PARK_REASONS
 from services.shared.problems import PROBLEMS
 from tests.support.shop.openapi import documents
 

@@ -1,4 +1,4 @@
-"""Runs the contract tests of `services/orders/providers/contract_tests.py` against one adapter, and prints the
+"""Runs `services/orders/providers/contract_tests.py` against one adapter, and prints the
 results."""
 
 from __future__ import annotations

@@ -259,6 +259,21 @@ class PackingSlipBody(Struct, frozen=True):
     is_shipped: bool
 
 
+class DeclineCode(StrEnum):
+    """Why the provider declined. An adapter uses `OTHER` for a code that is not in this list, and keeps the provider's
+    own code in `Declined.detail`."""
+
+    INSUFFICIENT_FUNDS = "insufficient_funds"
+    INSUFFICIENT_CREDIT = "insufficient_credit"  # of store credit
+    STOLEN_CARD = "stolen_card"
+    EXPIRED_CARD = "expired_card"
+    INVALID_TOKEN = "invalid_token"  # noqa: S105  # a reason, not a secret
+    ACTION_REFUSED = "action_refused"  # the customer refused, or could not confirm their identity
+    VOIDED = "voided"  # voided before it was authorised
+    REFUND_FAILED = "refund_failed"  # the customer's bank does not accept the refund
+    OTHER = "other"
+
+
 class PaymentFlow(StrEnum):
     """The way in which a customer pays.
 

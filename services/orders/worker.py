@@ -20,8 +20,8 @@ from msgspec import Struct
 from prometheus_client import CollectorRegistry
 
 import kvstore
+from services.orders.jobs import PARK_REASONS, OrderJobs
 from services.orders.payments.lost_webhooks import begin_changes
-from services.orders.payments.payment_jobs import PARK_REASONS, OrderJobs
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import Provider

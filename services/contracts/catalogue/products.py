@@ -6,10 +6,10 @@ without options has one variant.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 from urllib.parse import quote
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from services.shared.store.ids import Timestamp
 
@@ -30,6 +30,17 @@ PRODUCT_CATEGORIES_MAX: Final = 100  # of a product: more than any menu shows
 PRICE_MAX: Final = 10**12  # minor units: ten billion euros
 QUANTITY_MAX: Final = 1_000_000  # of one variant, in a cart or an order
 IMAGE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo from a phone
+
+Sku = Annotated[
+    str,
+    Meta(
+        max_length=SKU_CHARS_MAX,
+        pattern=SKU_PATTERN,
+        description=f"Up to {SKU_CHARS_MAX} printable characters and {SKU_BYTES_MAX} bytes of UTF-8, without a blank "
+        "at either end.",
+        examples=["mug-blue"],
+    ),
+]
 
 
 def escaped(name: str) -> str:

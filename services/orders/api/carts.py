@@ -11,15 +11,14 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
-from services.contracts.catalogue.products import QUANTITY_MAX
+from services.contracts.catalogue.products import QUANTITY_MAX, Sku
+from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.checkout.cart_bodies import Quotes, cart_body, cart_item
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
-from services.orders.checkout.placement import LineItemInput
 from services.orders.prices.pricing import NOBODY, Code, Shopper
-from services.orders.records.products import Sku
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
 from services.shared.api.etags import check_match, etag
 from services.shared.api.paging import Page, PageQuery

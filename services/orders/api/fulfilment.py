@@ -9,10 +9,10 @@ from aiohttp import web
 from msgspec import Meta
 
 import kvstore
+from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
 from services.orders.api.orders import LineItems, line_items
 from services.orders.api.payments import Number
-from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment.blocks import block, block_keys
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore

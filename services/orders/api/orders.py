@@ -14,6 +14,7 @@ import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.carts import QuoteProblem
 from services.contracts.email_addresses import mailbox_of
+from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import (
     LINES_BYTES_MAX,
     LINES_MAX,
@@ -33,7 +34,7 @@ from services.contracts.orders import (
 from services.contracts.states import AT_THE_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
-from services.orders.checkout.placement import GuestOrderInput, LineItemInput, OrderInput, OrderPlacement
+from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token

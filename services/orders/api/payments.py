@@ -19,11 +19,11 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts import credit
-from services.contracts.catalogue.products import QUANTITY_MAX
+from services.contracts.catalogue.products import QUANTITY_MAX, Sku
+from services.contracts.order_inputs import PaymentInput
 from services.contracts.orders import (
     LINES_BYTES_MAX,
     LINES_MAX,
-    CaptureMode,
     HoldReason,
     OrderBody,
     PaymentBody,
@@ -43,13 +43,12 @@ from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
 from services.orders.records.orders import Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
-from services.orders.records.products import Currency, Sku
+from services.orders.records.products import Currency
 from services.orders.rules import payment_rules
 from services.orders.rules.bodies import part_body
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import client_has, etag, tagged_response
-from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import RequestBody, Text
 from services.shared.http.client_addresses import client_address
 from services.shared.http.in_flight import read_body
@@ -67,31 +66,6 @@ _RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
-ReturnUrl = Annotated[
-    str,
-    Meta(
-        max_length=500,
-        pattern=r"\Ahttps?://[!-~]+\Z",
-        description="The page to which the provider sends the customer back. The order's id takes the place of "
-        "`{order_id}` in it. It must be a page of the shop. Some providers need it, such as `stripe`.",
-    ),
-]
-
-
-class PaymentInput(RequestBody, frozen=True):
-    """An attempt to pay an order. `provider` is one of `GET /v1/payment-methods`. Without it, the shop's first provider
-    is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
-    browser gets it from the provider."""
-
-    provider: Annotated[str, Meta(max_length=40, examples=["sandbox"])] = ""
-    token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
-    capture: CaptureMode = CaptureMode.AUTOMATIC
-    return_url: ReturnUrl | None = None
-
-    def check_allowed(self, caller: Caller | None) -> None:
-        """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
-        if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
-            raise Problem("forbidden", "Only staff may use manual capture")
 
 
 class EmailConfirmationInput(RequestBody, frozen=True):

@@ -16,6 +16,7 @@ from services.contracts.catalogue.products import (
     CategoryBody,
     PictureBody,
     ProductBody,
+    Sku,
     SkuBody,
     VariantBody,
     escaped,
@@ -42,7 +43,7 @@ from services.orders.catalogue.inputs import (
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
-from services.orders.records.products import Category, Price, Product, Sku, TaxClass, item_of, on_hand_key
+from services.orders.records.products import Category, Price, Product, TaxClass, item_of, on_hand_key
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
 from services.shared.api.etags import check_match, etag, tagged_response
 from services.shared.api.paging import Page

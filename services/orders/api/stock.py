@@ -8,10 +8,9 @@ from urllib.parse import unquote
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody
+from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody, Sku
 from services.orders.api.products import is_from_staff
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, no_product
-from services.orders.records.products import Sku
 from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.api.etags import tagged_response
 from services.shared.api.paging import Page, PageQuery

@@ -21,11 +21,12 @@ from services.contracts.catalogue.products import (
     TAGS_MAX,
     TEXT_CHARS_MAX,
     VARIANTS_MAX,
+    Sku,
 )
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.records.products import Currency, Price, Product, ProductImage, Sku, TaxClass, Variant
+from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
 from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.ids import Id

@@ -37,12 +37,12 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
-from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
+from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
+from services.contracts.order_inputs import LineItemInput, PaymentInput
 from services.contracts.orders import LINES_MAX, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import ORDER, OrderEvent
-from services.orders.api.payments import PaymentInput
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import (
@@ -74,7 +74,7 @@ from services.orders.records.orders import (
     order_key,
 )
 from services.orders.records.prices import take_coupon
-from services.orders.records.products import Currency, Item, Sku, allocated_key
+from services.orders.records.products import Currency, Item, allocated_key
 from services.orders.records.unpaid_counts import bounded, over_budget
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
@@ -92,13 +92,6 @@ from services.shared.store.sessions import session_ended
 from services.shared.telemetry import tracing
 
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
-
-
-class LineItemInput(RequestBody, frozen=True):
-    """Some units of one product, as a client sends them."""
-
-    sku: Sku
-    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
 
 
 class OrderLineInput(LineItemInput, frozen=True):

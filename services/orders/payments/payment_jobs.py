@@ -1,4 +1,4 @@
-"""The handlers of the order service's jobs: they talk to the payment provider, and let orders expire.
+"""The handlers of payment jobs: they call the payment provider, and let unpaid orders expire. Begin at `do_payment`.
 
 `services/orders/providers/provider.py` has the rules for callers of a provider. This module keeps them as follows:
 - A request's key and content are in the payment's record before the request is sent, and never change after that.
@@ -17,7 +17,7 @@ and the job is tried again at once.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -29,24 +29,12 @@ from kvstore import Again, Job, JobRun, Park
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
-from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
 from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
-from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
-from services.orders.invoices.issuing import (
-    DOCUMENT_FAILED,
-    FAILED_JOB,
-    FORGET_BUYER,
-    forget_buyer,
-    issue_documents,
-    issue_failed,
-)
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
-from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import by_name
 from services.orders.providers.provider import (
@@ -70,25 +58,22 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.orders.providers.rate_limit import Pace
-from services.orders.records.invoices import ISSUE_JOB
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
 from services.orders.rules import payment_rules, reconciliation_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
-    FORGET_ORDER,
     PAYMENT_JOB,
     REFUND_JOB,
     Draft,
     FullOrder,
     copied_order,
 )
-from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import call, join, traceparent
 from services.shared.work import jobs
-from services.shared.work.worker import Handler, Worker
+from services.shared.work.worker import Handler
 
 # Reason codes of jobs that are tried again or parked. docs/shop/orders.md lists them.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
@@ -99,30 +84,6 @@ PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
 PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
 KEY_REUSED: Final = "key_reused"  # the `failure` of a refund whose key belongs to one that a restore has taken back
-
-# The reasons for which a job may be parked, and what staff can do. `internal`, a bug, is not in the list.
-PARK_REASONS: Final = {
-    PROVIDER_UNKNOWN: "The provider gave no usable answer for hours. Retry when it works again.",
-    PROVIDER_BUSY: "The provider accepted no request for hours. It is too busy, or it does not accept the shop's API"
-    " key. The worker's log has its message. Retry when the cause is gone.",
-    PROVIDER_PENDING: "The provider has had no result for hours. Ask the provider, then retry.",
-    PROVIDER_MISSING: "No worker has the provider of this payment. Start the workers with it (`--provider`), then"
-    " retry.",
-    PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
-    VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
-    DOCUMENT_FAILED: "An invoice or a credit note cannot be made. The worker's log says why. Correct it, then retry.",
-    "contended": "Others kept changing the order. Retry.",
-    MAILER_FAILED: "The mail server took no mail for hours. The service's log says why. Retry when it works again.",
-    EMAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
-    " retry.",
-    TEMPLATE_FAILED: "The template of a mail has an error. The service's log names it. Correct it, restart the service,"
-    " then retry.",
-    Worker.STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
-    Worker.UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all"
-    " workers, then retry.",
-    Worker.UNKNOWN_KIND: "No worker knows this kind of job. Perhaps all have an older version. Upgrade them, then"
-    " retry.",
-}
 
 # Each poll fails only if somebody changed the order while the provider was asked about the charge.
 _POLLS_MAX: Final = 8
@@ -137,11 +98,11 @@ _NEW_MS: Final = 60_000
 log = structlog.get_logger("services.orders")
 
 
-class OrderJobs:
-    """The handlers of all jobs of the order service. One per worker process. `share` returns the worker's part
+class PaymentJobs:
+    """The handlers of all jobs about payments. One per worker process. `share` returns the worker's part
     of the queue, from 0 to 1."""
 
-    def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
+    def __init__(self, store: kvstore.Client, providers: Sequence[Provider], share: Callable[[], float]) -> None:
         self._store = store
         self._orders = OrderStore(store)
         self._budget = UnpaidBudget(store)
@@ -154,17 +115,9 @@ class OrderJobs:
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
             RECONCILE_JOB: partial(reconcile_page, store),
-            HOLD_BLOCKED_JOB: partial(hold_orders_of_blocked, store, self._orders),
-            OLD_PARCELS_JOB: partial(deliver_old_parcels, self._orders),
-            ISSUE_JOB: partial(issue_documents, store),
-            FAILED_JOB: partial(issue_failed, store, self._orders),
-            FORGET_BUYER: partial(forget_buyer, store),
-            IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,
             UNKNOWN_PAYMENT_JOB: unknown.look_up,
             LIST_PAYMENTS_JOB: unknown.list_page,
-            FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
-            FORGET_ORDER: partial(forget_order, store, self._orders),
         }
 
     async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:

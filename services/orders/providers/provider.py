@@ -34,6 +34,7 @@ from typing import Final, Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from services.contracts.orders import DeclineCode as DeclineCode  # adapters import all names from this module
 from services.contracts.orders import HoldReason, PaymentFlow
 
 AMOUNT_MAX: Final = 2**53 - 1  # exact in JavaScript; the same limit as an order's total
@@ -276,21 +277,6 @@ class Charge(Struct, frozen=True):
         ):
             # The numbers come from the provider, so this is not an assertion.
             raise ValueError(f"the amounts of this charge contradict each other: {self}")
-
-
-class DeclineCode(StrEnum):
-    """Why the provider declined. An adapter uses `OTHER` for a code that is not in this list, and keeps the provider's
-    own code in `Declined.detail`."""
-
-    INSUFFICIENT_FUNDS = "insufficient_funds"
-    INSUFFICIENT_CREDIT = "insufficient_credit"  # of store credit
-    STOLEN_CARD = "stolen_card"
-    EXPIRED_CARD = "expired_card"
-    INVALID_TOKEN = "invalid_token"  # noqa: S105  # a reason, not a secret
-    ACTION_REFUSED = "action_refused"  # the customer refused, or could not confirm their identity
-    VOIDED = "voided"  # voided before it was authorised
-    REFUND_FAILED = "refund_failed"  # the customer's bank does not accept the refund
-    OTHER = "other"
 
 
 class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):

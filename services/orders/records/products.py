@@ -30,25 +30,12 @@ from msgspec import Meta, Struct
 from services.contracts.catalogue.products import (
     ITEM_NAME_CHARS_MAX,
     PRICE_MAX,
-    SKU_BYTES_MAX,
-    SKU_CHARS_MAX,
-    SKU_PATTERN,
 )
 from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import ID_MAX
 
 STOCK_MAX: Final = 2**53 - 1
 
-Sku = Annotated[
-    str,
-    Meta(
-        max_length=SKU_CHARS_MAX,
-        pattern=SKU_PATTERN,
-        description=f"Up to {SKU_CHARS_MAX} printable characters and {SKU_BYTES_MAX} bytes of UTF-8, without a blank "
-        "at either end.",
-        examples=["mug-blue"],
-    ),
-]
 TaxClass = Annotated[
     str,
     Meta(

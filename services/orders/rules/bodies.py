@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from services.contracts.addresses import PostalAddress
 from services.contracts.orders import (
     ContactBody,
+    DeclineCode,
     EventBody,
     FulfilmentStatus,
     OrderBody,
@@ -21,7 +22,6 @@ from services.contracts.orders import (
     ShipmentBody,
 )
 from services.contracts.states import OrderState
-from services.orders.providers.provider import DeclineCode
 from services.orders.records.orders import (
     EventRecord,
     Order,

@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 import kvstore
+from services.contracts.catalogue.products import Sku
 from services.contracts.orders import LINES_MAX, ListedOrderBody, OrderBody, OrderListBody, WaitsFor
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
@@ -31,7 +32,6 @@ from services.orders.records.damage import readable
 from services.orders.records.id_indexes import id_at, indexes_of, read_places, span_of
 from services.orders.records.invoices import decode_summary, summary_key
 from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_of
-from services.orders.records.products import Sku
 from services.orders.records.restores import read_restore
 from services.orders.rules.bodies import order_of
 from services.orders.staff.index import OrderIndex, Snapshot

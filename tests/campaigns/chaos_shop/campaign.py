@@ -40,7 +40,7 @@ from services.admin.audit.credit import CreditBooks
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import View
 from services.contracts.shop import Budget
-from services.orders.payments.payment_jobs import PARK_REASONS
+from services.orders.jobs import PARK_REASONS
 from services.orders.providers.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

@@ -25,7 +25,7 @@ from demo.seed.drawings import image_for
 from services.admin.audit.run import Report, audit
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
-from services.orders.payments.payment_jobs import OrderJobs
+from services.orders.jobs import OrderJobs
 from services.orders.providers.provider import Provider
 from services.shared.auth import tokens as access_tokens
 from services.shared.auth.tokens import Audience, Role

@@ -13,8 +13,8 @@ import kvstore
 from demo.sandbox.adapter import CARD
 from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState
+from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
-from services.orders.payments.payment_jobs import OrderJobs
 from services.orders.providers.provider import Ability, Charge, Succeeded
 from services.orders.records.orders import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
 from services.orders.records.restores import RESTORE_KEY

@@ -21,7 +21,7 @@ from demo.sandbox import failures
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from demo.sandbox.process import sandbox
 from services.orders.app import Settings
-from services.orders.payments.payment_jobs import OrderJobs
+from services.orders.jobs import OrderJobs
 from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import OpenProvider

@@ -16,8 +16,8 @@ from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import BY_HAND, waits
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.view import View
+from services.orders.jobs import PARK_REASONS
 from services.orders.payments.lost_webhooks import CHANGES_JOB
-from services.orders.payments.payment_jobs import PARK_REASONS
 from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from services.admin.audit.run import audit
 from services.orders.fulfilment import blocks
-from services.orders.payments import lost_webhooks as changes
+from services.orders.payments import lost_webhooks
 from services.shared.auth.tokens import Role, mailbox_hash
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -119,7 +119,7 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
-        await changes.begin_changes(store, [fake.provider()])  # the list also has the two that were released
+        await lost_webhooks.begin_changes(store, [fake.provider()])  # the list also has the two that were released
         await is_held(paid, order, "fraud_warning")
 
         order, intent, result = await paid_at_stripe()

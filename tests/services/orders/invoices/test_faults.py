@@ -13,9 +13,9 @@ from services.admin.audit.run import audit
 from services.orders.emails.owner import summary_values
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
+from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import reconciliation_rounds
-from services.orders.payments.payment_jobs import OrderJobs
 from services.orders.records.invoices import BUYERS, WAITING, Cause, summary_key
 from services.orders.records.orders import address_key, order_key
 from services.orders.rules import payment_rules

@@ -13,8 +13,7 @@ import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
 from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import inbox
-from services.orders.payments import waiting_requests as results
+from services.orders.payments import inbox, waiting_requests
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
@@ -31,7 +30,7 @@ def sale(token: str = "tok_ok", **more: str) -> dict[str, Any]:
 
 
 async def result_of(paid: PaidShop, order: dict[str, Any], attempt: int = 1) -> Any:
-    return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={results.WAIT_MAX_S}")
+    return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={waiting_requests.WAIT_MAX_S}")
 
 
 async def is_clean(paid: PaidShop) -> None:
@@ -66,7 +65,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     """docs/store/performance.md has these figures."""
     await paid.stop_workers()
     paid.start_patient_worker()
-    path = f"/v1/orders?wait={results.WAIT_MAX_S}"
+    path = f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}"
     await paid.did(paid.buyer, path, sale())  # the first one also learns that the stock is ample
     with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
         order = await paid.did(paid.buyer, path, sale())
@@ -80,7 +79,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
 async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
     async def is_shown(headers: dict[str, str], token: str, state: str) -> str:
         response = await paid.shop.orders.post(
-            f"/v1/orders?wait={results.WAIT_MAX_S}", json=sale(token), headers=headers
+            f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", json=sale(token), headers=headers
         )
         assert (response.status, (await response.json())["state"]) == (201, state)
         assert await response.json() == await paid.get(response.headers["Location"])
@@ -189,7 +188,7 @@ async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_requ
     """The 503 would say that nothing has changed. Then the customer would order and pay again."""
     await paid.stop_workers()
     once, refusal = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
-    with patch.object(results.PaymentResults, "wait", side_effect=refusal):
+    with patch.object(waiting_requests.PaymentResults, "wait", side_effect=refusal):
         for _ in ("the request", "its copy"):
             response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=once)
             assert (response.status, (await response.json()).get("state")) == (201, "pending_payment")
@@ -198,13 +197,15 @@ async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_requ
 async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: PaidShop) -> None:
     await paid.stop_workers()
     order = await paid.did(paid.buyer, "/v1/orders", sale())
-    app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={results.WAIT_MAX_S}"
+    app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
     assert app is not None
     eve = await paid.shop.customer()
-    entered = patch.object(results.PaymentResults, "_enter", autospec=True, side_effect=results.PaymentResults._enter)
+    entered = patch.object(
+        waiting_requests.PaymentResults, "_enter", autospec=True, side_effect=waiting_requests.PaymentResults._enter
+    )
     began_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
-    with patch.object(results, "WAITING_EACH_MAX", 1), entered as enter:
+    with patch.object(waiting_requests, "WAITING_EACH_MAX", 1), entered as enter:
         waiting = asyncio.create_task(paid.get(path))
         await until(lambda: enter.called)
         assert app[STATE].in_flight == 0
@@ -212,14 +213,14 @@ async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: 
     assert not waiting.done()
     await enter.call_args.args[0].close(app)
     assert (await waiting)["state"] == "authorising"
-    assert time.monotonic() - began_s < results.WAIT_MAX_S
+    assert time.monotonic() - began_s < waiting_requests.WAIT_MAX_S
 
 
 async def test_a_request_with_an_etag_waits_for_the_customer_at_the_bank(paid: PaidShop) -> None:
     order = await paid.did(paid.buyer, "/v1/orders", sale("tok_requires_action"))
     await result_of(paid, order)
     await paid.stop_workers()
-    path = f"/v1/orders/{order['id']}/payments/1?wait={results.WAIT_MAX_S}"
+    path = f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
     seen = await paid.shop.orders.get(path, headers=paid.buyer.headers)
     headers = {**paid.buyer.headers, "If-None-Match": seen.headers["ETag"]}
     waiting = asyncio.ensure_future(paid.shop.orders.get(path, headers=headers))
