@@ -1,1 +1,3 @@
-"""The types that more than one service needs: bodies, states, addresses, currencies. Nothing here reads a store."""
+"""The types that several services use: request and response bodies, states, addresses and currencies. Nothing here
+reads a store. Begin with `states.py` (the state machines) and `orders.py`.
+"""

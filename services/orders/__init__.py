@@ -1,1 +1,13 @@
-"""The order service: the catalogue, checkout, orders, payments and fulfilment. `app.py` and `worker.py` assemble it."""
+"""The order service and its worker. Begin with `checkout/placement.py`, then read `rules/draft.py`.
+
+| layer | what is in it |
+|---|---|
+| assembly | `app.py` (the service), `worker.py` and `jobs.py` (the worker), `user_events.py`, `command.py` |
+| HTTP | `api/` |
+| features | `catalogue/` `prices/` `checkout/` `order/` `payments/` `providers/` `fulfilment/` `invoices/` |
+| | `emails/` `staff/` `privacy/` |
+| rules | `rules/`: pure functions that change an order |
+| records | `records/`, and the interface of payment providers (`providers/provider.py`) |
+
+No layer imports a higher one (`tests/repository/test_layers.py`).
+"""

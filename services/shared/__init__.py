@@ -1,1 +1,6 @@
-"""The parts of all services: HTTP, the use of the store, background jobs, and problems. They know no service."""
+"""What all services are built of. Begin with `api/endpoints.py` and `store/idempotency.py`.
+
+- Requests: `serving/` (the process), `http/` (connections and limits), `api/` (endpoints), `auth/`, `problems.py`.
+- Data and background work: `store/`, `work/` (jobs), `events/` (outbox and webhooks), `emails/`.
+- Operation: `telemetry/`, and `command_line.py` with the other files beside it.
+"""

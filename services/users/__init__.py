@@ -1,1 +1,3 @@
-"""The user service: accounts, sessions, addresses, the audit log, and the key that signs access tokens."""
+"""The user service: `accounts/`, `authentication/`, `erasure/` and store credit (`credit.py`), with their endpoints in
+`api/`. Begin with `records.py`, which lists the keys, and `service.py`, which connects the parts.
+"""

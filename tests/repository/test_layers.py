@@ -7,6 +7,8 @@ import re
 import subprocess
 import sys
 from graphlib import CycleError, TopologicalSorter
+from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -44,6 +46,10 @@ SERVICES = {
     "admin": BASE | {"users", "orders", "pages"},
     "__main__": BASE | {"users", "orders", "pages", "admin"},
 }
+# The layers of services/orders/. All that is not named here is a feature.
+FEATURES = 3
+ORDERS = {"records": 1, "providers.provider": 1, "rules": 2, "api": 4}
+ORDERS |= dict.fromkeys(("app", "worker", "jobs", "user_events", "command", "__main__"), 5)
 
 OUTSIDE_WORLD = {
     "_thread",
@@ -101,17 +107,54 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
             assert lower < layer, f"the page does not show {name} below {package}"
 
 
-@pytest.mark.parametrize("root", ["kvstore", "services", "bench", "tests"])
-def test_no_modules_import_each_other_in_a_circle(root: str) -> None:
-    """Imports for the type checker count too, except in the simulation: all parts of its world name the world."""
-    known = modules(root)
-    needs = {
-        name: imported(path, known, with_types="tests.campaigns.simulation" not in name) for name, path in known.items()
-    }
+def circle(root: str, *, of_folders: bool = True) -> list[str]:
+    """Return modules or folders that import each other in a circle, or an empty list.
+
+    An import counts between the two entries of the folder where the paths part: if `a/b/x.py` imports `a/c/d/y.py`,
+    then `a/b` needs `a/c`. Imports for the type checker count, except in the simulation, whose parts name its world.
+    """
+    known, graph = modules(root), TopologicalSorter[str]()
+    for name, path in known.items():
+        for module in imported(path, known, with_types="tests.campaigns.simulation" not in name):
+            ours, theirs = name_of(path).split("/"), name_of(known[module]).split("/")
+            depth = next(n for n in count(1) if ours[:n] != theirs[:n]) if of_folders else None
+            graph.add("/".join(ours[:depth]), "/".join(theirs[:depth]))
     try:
-        TopologicalSorter(needs).prepare()
+        graph.prepare()
     except CycleError as error:
-        pytest.fail(f"these modules import each other in a circle: {' -> '.join(reversed(error.args[1]))}")
+        return list(reversed(error.args[1]))
+    return []
+
+
+@pytest.mark.parametrize("root", ["kvstore", "services", "demo", "bench", "tests/support", "tests"])
+def test_no_files_or_folders_import_each_other_in_a_circle(root: str) -> None:
+    """Among all tests only files count: campaigns and tests borrow each other's helpers."""
+    assert circle(root, of_folders=root != "tests") == []
+
+
+@pytest.mark.parametrize("around", ["", "if TYPE_CHECKING: ", "def late(): "])
+@pytest.mark.parametrize(("back", "found"), [("x", {"a/b/c", "a/b/d"}), ("z", {"a/b/c", "a/b/d"}), ("none", set())])
+def test_a_circle_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, around: str, back: str, found: set[str]
+) -> None:
+    monkeypatch.setattr("tests.support.imports.ROOT", tmp_path)
+    for name, text in {"c/x": "import a.b.d.y", "c/z": "", "d/y": f"{around}from a.b.c import {back}"}.items():
+        path = tmp_path / f"a/b/{name}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    assert set(circle("a")) == found
+    assert bool(circle("a", of_folders=False)) is (back == "x")
+
+
+def test_no_layer_of_orders_imports_a_higher_one() -> None:
+    def layer(module: str) -> int:
+        name = module.removeprefix("services.orders.")
+        return ORDERS.get(name, ORDERS.get(top(name), FEATURES))
+
+    known = modules("services/orders")
+    for name, path in known.items():
+        for module in imported(path, known, with_types=True):
+            assert layer(module) <= layer(name), f"{name} imports {module}, which is in a higher layer"
 
 
 @pytest.mark.parametrize("service", ["users", "orders", "pages"])
@@ -188,7 +231,7 @@ def test_only_the_engine_meets_pysyncobj() -> None:
 
 
 def test_nothing_is_pickled() -> None:
-    for path in sources("kvstore", "services", "bench"):
+    for path in sources("kvstore", "services", "demo", "bench"):
         for module in imports(path):
             assert top(module) not in PICKLES, f"{name_of(path)} imports {module}"
 

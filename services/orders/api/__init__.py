@@ -1,1 +1,3 @@
-"""The shop itself: its name, its logo, its legal texts, and what it still needs before it opens."""
+"""The HTTP endpoints of the order service, one file for each resource. They call the features and the rules. Begin with
+`orders.py`.
+"""

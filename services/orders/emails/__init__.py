@@ -1,1 +1,3 @@
-"""The emails about orders: to the customer, and summaries to the owner."""
+"""Emails about orders. Begin with `sending.py`; `owner.py` writes the summaries for the shop's owner.
+`rules/notifications.py` decides which change causes an email, and the templates are in `shared/emails/`.
+"""

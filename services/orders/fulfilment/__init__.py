@@ -1,1 +1,3 @@
-"""Shipments and returns."""
+"""Background work on fulfilment: holds for blocked customers (`blocks.py`), and marking old parcels as delivered
+(`old_parcels.py`). For shipments and returns, begin with `rules/fulfilment_rules.py`.
+"""

@@ -1,1 +1,4 @@
-"""Payments and refunds: their rules, the interface of providers, its adapters, and reconciliation."""
+"""Payments and refunds. Begin with `payment_jobs.py`, which calls the provider. `inbox.py` takes webhooks, and
+`lost_webhooks.py`, `reconciliation_rounds.py` and `unknown_payments.py` find what the shop has missed. The rules are
+in `rules/payment_rules.py`, and the adapters in `providers/`.
+"""

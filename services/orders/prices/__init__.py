@@ -1,1 +1,3 @@
-"""The price of an order: the calculation, the tables of tax and shipping, and coupons."""
+"""Prices, tax, shipping costs and coupons. Begin with `calculation.py`, which is pure. `terms.py` applies the shop's
+tables and a coupon to it, and `pricing.py` reads and caches them.
+"""

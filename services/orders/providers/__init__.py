@@ -1,1 +1,3 @@
-"""The adapters of payment providers. Each implements `Provider` of `services/orders/providers/provider.py`."""
+"""Payment providers. Begin with `provider.py`, the interface. `stripe.py`, `credit.py` (store credit) and `by_hand.py`
+(bank transfer, cash on delivery) implement it, and each adapter must pass `contract_tests.py`.
+"""

@@ -1,0 +1,1 @@
+"""Declared endpoints, their OpenAPI document, pagination and ETags. Begin with `endpoints.py`."""

@@ -1,1 +1,1 @@
-"""Emails to customers: their templates, and how they are sent. docs/shop/emails.md is the guide."""
+"""Emails: `writing.py` renders the `templates/`, and `mailers.py` sends the result. docs/shop/emails.md is the guide."""

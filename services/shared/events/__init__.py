@@ -1,1 +1,3 @@
-"""Events for other services: the log, its readers, and webhooks. docs/shop/events.md explains them."""
+"""Events for other services. Begin with `log.py`, the transactional outbox. `delivery.py` sends its events to
+subscribers as webhooks. docs/shop/events.md is the guide.
+"""

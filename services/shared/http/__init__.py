@@ -1,1 +1,3 @@
-"""HTTP for all services: the application, declared endpoints and their API document, request bodies, access tokens."""
+"""HTTP below the endpoints: request bodies, responses, event streams, and the limits on connections and request rates.
+Begin with `bodies.py` and `responses.py`.
+"""

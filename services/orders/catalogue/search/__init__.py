@@ -1,0 +1,1 @@
+"""Product search. Begin with `search.py`, which queries the in-memory `index.py`. `words.py` is the tokenizer."""
