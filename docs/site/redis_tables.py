@@ -92,7 +92,7 @@ def failures() -> str:
     """Return a table of the tests of Redis and of fakeredis that fail here, or do not run."""
     rows = []
     for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
-        known = tomllib.loads((ROOT / "tests/campaigns/redis_suites" / file).read_text(encoding="utf-8"))
+        known = tomllib.loads((ROOT / "tests/campaigns/redis_suites/upstream" / file).read_text(encoding="utf-8"))
         for one in (*known["fails"], *known.get("skipped", ())):
             tests = ", ".join(f"`{name.partition('::')[2]}`" for name in one["tests"])
             rows.append((one["reason"], f"{suite}{', sometimes' if one.get('sometimes') else ''}: {tests}"))

@@ -190,7 +190,7 @@ def test_the_simulation_depends_on_its_helpers_but_not_on_the_shop_or_the_docs()
     files = Checkout(ROOT).files_of(next(line for line in LINES if line.name == "sim"))
     assert {
         "kvstore/raft/node.py",
-        "tests/support/workloads/bank.py",
+        "tests/support/workloads/transactions/bank.py",
         "tests/support/fakes/files.py",
         "constraints.txt",
     } <= files

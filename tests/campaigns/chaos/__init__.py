@@ -22,7 +22,7 @@ Meanwhile backups, restores, compactions, changes of rights, a queue and a gatew
 | `report.py` `plot.py` | the tables and the plot of the report |
 
 `tests/campaigns/runner.py` runs it, and writes `build/chaos/report.md`. `make test` runs short parts of a campaign:
-tests/cluster has `test_partitions.py` and `test_under_load.py`. `tests/selftests/chaos/test_campaign.py` shows
+tests/cluster/faults has `test_partitions.py` and `test_under_load.py`. `tests/selftests/chaos/test_campaign.py` shows
 that a campaign can fail.
 
 A campaign kills only processes that it started, listens only on loopback, and needs no privileges. Some faults would

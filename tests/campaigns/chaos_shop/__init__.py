@@ -22,6 +22,7 @@ of the orders is restored. The auditor checks both stores and each provider's bo
 | `kinds.py` | counts each kind of sale and of trouble |
 | `campaign.py` | runs everything, and decides what a violation is |
 
-`tests/campaigns/runner.py` runs it, and writes `build/chaos-shop/report.md`. `tests/cluster/test_shop_under_kills.py`
-runs a short campaign. Faults of networks and disks are in `tests/campaigns/chaos`.
+`tests/campaigns/runner.py` runs it, and writes `build/chaos-shop/report.md`.
+`tests/cluster/faults/test_shop_under_kills.py` runs a short campaign. Faults of networks and disks are in
+`tests/campaigns/chaos`.
 """

@@ -59,14 +59,14 @@ from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
+from tests.support.fakes.mail_server import TAKEN, EmailServer
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
     Shop,
     nodes_of,
     sandbox_options,
 )
-from tests.support.shop.fake_stripe import API_KEY, WEBHOOK_SECRET
-from tests.support.shop.mail_server import TAKEN, EmailServer
 
 # After many failures a job pauses for five minutes, and further jobs follow.
 QUIET_WITHIN_S = 420.0

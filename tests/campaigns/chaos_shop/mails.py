@@ -14,7 +14,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import decode_order
 from services.orders.rules.notifications import OrderEmail
 from services.shared.emails.writing import Templates
-from tests.support.shop.mail_server import EmailServer
+from tests.support.fakes.mail_server import EmailServer
 
 
 async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, list[str]]:

@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from services.orders.providers.provider import LIST_MAX
-from tests.support.shop.fake_stripe import FakeStripe, Json, error, signed
+from tests.support.fakes.fake_stripe import FakeStripe, Json, error, signed
 
 TOO_MANY: Final = "Stripe answers 429"
 FAILS: Final = "Stripe answers 500"

@@ -20,9 +20,9 @@ from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi
+from tests.support.fakes.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
 
 WORLD = Path(os.environ["STRIPE_WORLD"])
 NOT_APPLYING = {

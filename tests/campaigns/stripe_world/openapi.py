@@ -10,7 +10,7 @@ from typing import Any
 from jsonschema import Draft4Validator
 from jsonschema.exceptions import best_match
 
-from tests.support.shop.fake_stripe import Exchange, Json
+from tests.support.fakes.fake_stripe import Exchange, Json
 
 
 def _with_null(schema: Json) -> Json:

@@ -25,7 +25,7 @@ _ALL = ("kvstore", "services", "bench", "examples", "deploy", "tests")
 _REDIS = ("kvstore", "tests/campaigns/redis_suites")
 _PYTEST = ("tests/conftest.py", "tests/support/time_limits.py")
 _QUOTES = "tests/services/orders/prices/test_calculation.py"
-_WATCHES = "tests/cluster/test_many_watches.py"
+_WATCHES = "tests/cluster/clients/test_many_watches.py"
 _LIBRARIES = "python -m tests.campaigns.redis_suites.libraries"
 
 
@@ -71,7 +71,10 @@ LINES: Final = (
          (*_SHOP, "deploy", "tests/campaigns/drill"), 2),
     Line("hardships", "{size} s each", "python -m tests.campaigns.hardships --hold {size}",
          (*_STORE, "tests/campaigns/hardships"), 4, 60),
-    Line("options", "all options", "python -m tests.cluster.edge_values", (*_SHOP, "tests/cluster/edge_values.py"), 5),
+    Line(
+        "options", "all options", "python -m tests.cluster.commands.edge_values",
+        (*_SHOP, "tests/cluster/commands/edge_values.py"), 5,
+    ),
     Line(
         "security", "all attacks, {size} min of malformed input, seed {seed}",
         "python -m tests.campaigns.security --minutes {size} --seed {seed}", (*_ALL, "docs/operate/security.md"), 4, 1,
@@ -99,12 +102,12 @@ LINES: Final = (
         ("npm", "redis-server"), _BULLMQ,
     ),
     Line(
-        "redis-suite", "all units", "python -m tests.campaigns.redis_suites.tcl", _REDIS, 20,
-        needs=("tclsh",), install=_call("tcl", "fetch"),
+        "redis-suite", "all units", "python -m tests.campaigns.redis_suites.upstream.tcl", _REDIS, 20,
+        needs=("tclsh",), install=_call("upstream.tcl", "fetch"),
     ),
     Line(
-        "fakeredis", "all files", "python -m tests.campaigns.redis_suites.fakeredis_suite", _REDIS, 10,
-        install=_call("fakeredis_suite", "fetch", "0"),
+        "fakeredis", "all files", "python -m tests.campaigns.redis_suites.upstream.fakeredis_suite", _REDIS, 10,
+        install=_call("upstream.fakeredis_suite", "fetch", "0"),
     ),
     Line(
         "mutants", "all mutants", "python -m tests.campaigns.simulation.report.mutation_table",

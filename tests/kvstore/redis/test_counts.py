@@ -17,7 +17,7 @@ from kvstore.redis.storage.database import COUNTED, GARBAGE, decode_record
 from kvstore.redis.storage.table import NAME_BYTES_MAX, Large
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.test_state import Node, block
-from tests.support.checkers.redis_records import check_records
+from tests.support.checkers.redis.redis_records import check_records
 
 
 def words(*parts: bytes | str | int) -> list[bytes]:

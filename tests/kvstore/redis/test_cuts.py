@@ -20,7 +20,7 @@ from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.test_counts import run_without_index
 from tests.kvstore.redis.test_state import Node, block
-from tests.support.checkers.redis_records import check_records
+from tests.support.checkers.redis.redis_records import check_records
 
 
 @pytest.fixture

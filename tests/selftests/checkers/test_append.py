@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.checkers.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.graph import Graph
 from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
+from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.verdict import Inconsistent
 
 

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from tests.support.checkers.bank import ReadAccounts, Statement, Transfer, check_bank
 from tests.support.checkers.history import Entry
 from tests.support.checkers.local import LocalGet, LocalSeen, check_reads
 from tests.support.checkers.models import Add, Delete, Get, Put, Seen, Sum, Wrote
-from tests.support.checkers.queue import LookAtQueue, PutJob, Standing, Take, check_queue
-from tests.support.checkers.receipts import Issue, Look, Reading, check_receipts
 from tests.support.checkers.revisions import check_revisions
-from tests.support.checkers.sale import SoldOut, check_sale
 from tests.support.checkers.scenario import failed, ok, unknown
+from tests.support.checkers.transactions.bank import ReadAccounts, Statement, Transfer, check_bank
+from tests.support.checkers.transactions.queue import LookAtQueue, PutJob, Standing, Take, check_queue
+from tests.support.checkers.transactions.receipts import Issue, Look, Reading, check_receipts
+from tests.support.checkers.transactions.sale import SoldOut, check_sale
 from tests.support.checkers.verdict import Inconsistent
 
 

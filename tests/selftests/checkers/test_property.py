@@ -15,11 +15,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.checkers.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.history import NEVER, Entry, History, Outcome
 from tests.support.checkers.linearizability import STEPS_MAX, check, find_order, shorten
 from tests.support.checkers.models import Add, Delete, Get, Put, Refusal, RegisterModel, Seen, Sum, Swap, Swapped, Wrote
 from tests.support.checkers.revisions import check_revisions
+from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.length import length
 from tests.support.workloads.register import DELTAS, OPERATIONS_PER_KEY

@@ -16,17 +16,17 @@ from kvstore.redis.storage.table import Large
 from tests.campaigns.simulation.faults.mutants import MUTANTS
 from tests.support.checkers.history import Entry, History, Outcome
 from tests.support.checkers.linearizability import check
-from tests.support.checkers.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
-from tests.support.checkers.redis_keys import Block, RedisModel
-from tests.support.checkers.redis_locks import Answer, Extend, LockModel, Look, Release, Take
-from tests.support.checkers.redis_records import check_records, leftovers
+from tests.support.checkers.redis.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
+from tests.support.checkers.redis.redis_keys import Block, RedisModel
+from tests.support.checkers.redis.redis_locks import Answer, Extend, LockModel, Look, Release, Take
+from tests.support.checkers.redis.redis_records import check_records, leftovers
 from tests.support.checkers.scenario import ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.length import length
 from tests.support.stores import embedded_store
 from tests.support.workloads import redis_workloads
 from tests.support.workloads.drive import drive
-from tests.support.workloads.redis_calls import Unexpected
+from tests.support.workloads.redis.redis_calls import Unexpected
 
 ROOT = b"redis/"
 

@@ -19,10 +19,10 @@ from services.admin.own_shop.__main__ import check_payments, read_settings
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
 from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 from tests.support.rig.process import Process, python
-from tests.support.shop.mail_server import EmailServer
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
 NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}

@@ -21,8 +21,8 @@ from services.users.authentication import credentials, sessions
 from services.users.email_jobs import TOKEN_TTL_S
 from services.users.erasure import erasure
 from services.users.records import EVENTS, ErasedUser, User, session_key, user_key
-from tests.support.shop.account_story import ADA, CAFE, HOME, AccountStory
 from tests.support.shop.shop import PASSWORD
+from tests.support.shop.stories.account_story import ADA, CAFE, HOME, AccountStory
 
 DAY_MS = 24 * 3600 * 1000
 NEW_EMAIL = "ada.lovelace@example.com"

@@ -10,21 +10,21 @@ from kvstore import Client
 from kvstore.client.transport.url import Credentials
 from tests.support.checkers.history import History
 from tests.support.workloads.access import AccessWorkload
-from tests.support.workloads.append import AppendWorkload
 from tests.support.workloads.backups import BackupWorkload
-from tests.support.workloads.bank import BankWorkload
 from tests.support.workloads.base import Workload
-from tests.support.workloads.counters import CounterWorkload
 from tests.support.workloads.leases import LeaseWorkload
 from tests.support.workloads.locks import LockWorkload
-from tests.support.workloads.queue import QueueWorkload
-from tests.support.workloads.raffle import RaffleWorkload
-from tests.support.workloads.redis_calls import Gateways
-from tests.support.workloads.redis_expiry import RedisExpiryWorkload
-from tests.support.workloads.redis_keys import RedisKeysWorkload
-from tests.support.workloads.redis_locks import RedisLockWorkload
+from tests.support.workloads.redis.raffle import RaffleWorkload
+from tests.support.workloads.redis.redis_calls import Gateways
+from tests.support.workloads.redis.redis_expiry import RedisExpiryWorkload
+from tests.support.workloads.redis.redis_keys import RedisKeysWorkload
+from tests.support.workloads.redis.redis_locks import RedisLockWorkload
 from tests.support.workloads.register import RegisterWorkload
-from tests.support.workloads.sale import ORDERS_PER_PRODUCT, SaleWorkload
+from tests.support.workloads.transactions.append import AppendWorkload
+from tests.support.workloads.transactions.bank import BankWorkload
+from tests.support.workloads.transactions.counters import CounterWorkload
+from tests.support.workloads.transactions.queue import QueueWorkload
+from tests.support.workloads.transactions.sale import ORDERS_PER_PRODUCT, SaleWorkload
 from tests.support.workloads.watches import WatchWorkload
 
 __all__ = ["Workload", "all_workloads", "redis_workloads"]

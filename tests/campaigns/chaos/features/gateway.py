@@ -16,8 +16,8 @@ from tests.support.checkers.history import History
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.workloads.base import all_ended
-from tests.support.workloads.raffle import RaffleWorkload
-from tests.support.workloads.redis_calls import Gateways, failure_in
+from tests.support.workloads.redis.raffle import RaffleWorkload
+from tests.support.workloads.redis.redis_calls import Gateways, failure_in
 
 
 class Gateway(Feature):

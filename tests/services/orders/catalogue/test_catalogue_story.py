@@ -14,7 +14,7 @@ from services.shared.store import idempotency
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
 from tests.support.shop.shop import Shop
-from tests.support.shop.transcript import Transcript
+from tests.support.shop.stories.transcript import Transcript
 
 
 async def test_refusals_name_their_field_and_change_no_stock(

@@ -19,9 +19,9 @@ from services.shared.store.personal_data import personal_data
 from services.users.authentication.credentials import read_user
 from services.users.public_events import OLD_BLOCKS_SENT, send_old_blocks
 from services.users.records import user_key
+from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe, signed
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.fake_stripe import RETURN_URL, fake_stripe, signed
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Person, problem

@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from demo.sandbox.webhooks import Webhooks
 from services.orders.providers.provider import Capture, Refund
-from tests.support.shop.fake_stripe import RETURN_URL, fake_stripe
+from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 

@@ -30,9 +30,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.stripe import RESPONSE_BYTES_MAX, open_stripe
 from services.shared.store.ids import now_ms
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-from tests.support.shop.fake_stripe import (
+from tests.support.fakes.fake_stripe import (
     RETURN_URL,
     FakeStripe,
     StripeRig,
@@ -42,6 +40,8 @@ from tests.support.shop.fake_stripe import (
     paid_at,
     signed,
 )
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

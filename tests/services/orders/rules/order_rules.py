@@ -49,8 +49,8 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.order_events import checked_operations
-from tests.services.orders.rules.order_shelf import Account, Bank, Shelf
 from tests.support.shop.job_runs import decode_job, write_of
+from tests.support.shop.stories.order_shelf import Account, Bank, Shelf
 
 ORDER_ID = 12
 STOCK = 100

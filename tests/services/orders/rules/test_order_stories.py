@@ -27,7 +27,7 @@ from services.orders.rules import payment_rules
 from services.orders.rules.cancellation_rules import cancel, cancel_lines
 from services.orders.rules.draft import Draft
 from services.orders.rules.payment_rules import capture, refund, settle_outside
-from tests.support.shop.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged, pay
+from tests.support.shop.stories.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged, pay
 
 AUTOMATIC = CaptureMode.AUTOMATIC
 ACTION, PENDING = RequiresAction("ch", "https://bank.example"), Pending("ch")

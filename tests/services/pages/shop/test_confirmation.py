@@ -12,9 +12,9 @@ from demo.seed.prices import INVOICING
 from services.shared.emails.smtp import SmtpMailer
 from tests.services.orders.emails.test_order_emails import CARD, ordered
 from tests.services.pages.conftest import Pages
+from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.mail_server import EmailServer
 from tests.support.shop.paid_shop import PaidShop
 
 

@@ -15,7 +15,7 @@ from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.pages.conftest import Pages
-from tests.support.shop.mail_server import TAKEN, EmailServer
+from tests.support.fakes.mail_server import TAKEN, EmailServer
 from tests.support.shop.shop import Shop, problem
 
 

@@ -19,10 +19,10 @@ from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as OF_USERS
+from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.mail_server import PASSWORD, EmailServer
 
 EXAMPLES = OF_ORDERS | OF_USERS
 MAIL = EmailMessage(

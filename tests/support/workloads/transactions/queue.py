@@ -12,8 +12,8 @@ from typing import Any
 
 from kvstore import Client, RangeResult, Refused, Transaction
 from tests.support.checkers.history import History
-from tests.support.checkers.queue import LookAtQueue, PutJob, Standing, Take, check_queue
 from tests.support.checkers.revisions import check_revisions
+from tests.support.checkers.transactions.queue import LookAtQueue, PutJob, Standing, Take, check_queue
 from tests.support.workloads.base import insist, noted, one_or_several
 
 # Every read returns all jobs. After this many, the workload goes on with a new queue.

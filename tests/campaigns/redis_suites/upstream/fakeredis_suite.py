@@ -1,5 +1,5 @@
 """Runs the tests of fakeredis on the gateway: `python -m
-tests.campaigns.redis_suites.fakeredis_suite test_set_commands`.
+tests.campaigns.redis_suites.upstream.fakeredis_suite test_set_commands`.
 
 fakeredis imitates a Redis server. Its tests can also run on a real one, and here the gateway takes its place. pip
 fetches the tests into `build/redis-suite`. Nothing of them is in this repository.
@@ -26,9 +26,9 @@ from xml.etree import ElementTree
 from msgspec import Struct
 from rich.console import Console
 
-from tests.campaigns.redis_suites.known import surprises
 from tests.campaigns.redis_suites.packages import python_with
 from tests.campaigns.redis_suites.server import server
+from tests.campaigns.redis_suites.upstream.known import surprises
 from tests.support.rig.cluster import ROOT
 
 PACKAGES: Final = Path(__file__).with_name("fakeredis.txt")
@@ -112,7 +112,9 @@ async def run(names: Sequence[str], port: int, console: Console) -> bool:
 
 def main() -> int:
     known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.fakeredis_suite", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.redis_suites.upstream.fakeredis_suite", description=__doc__
+    )
     parser.add_argument("names", nargs="*", metavar="FILE", help=f"of {', '.join(known)} (default: all)")
     parser.add_argument("--port", type=int, default=0, help="of another server, such as a real Redis, to compare with")
     arguments = parser.parse_args()

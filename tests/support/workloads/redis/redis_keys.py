@@ -18,11 +18,11 @@ from kvstore import Client
 from kvstore.protocol import model
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.linearizability import check
-from tests.support.checkers.redis_keys import Block, Command, RedisModel
+from tests.support.checkers.redis.redis_keys import Block, Command, RedisModel
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.gateway import OwnGateway, RedisClient
 from tests.support.workloads.base import all_ended
-from tests.support.workloads.redis_calls import Gateways, answered, failure_in, insist
+from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
 # With more, or with more unknown outcomes, the search for an order takes long.
 OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5

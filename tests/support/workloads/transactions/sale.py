@@ -10,9 +10,9 @@ from random import Random
 from kvstore import Add, Client, Put
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
-from tests.support.checkers.sale import SoldOut, check_sale
+from tests.support.checkers.transactions.sale import SoldOut, check_sale
 from tests.support.workloads.base import establish, one_or_several
-from tests.support.workloads.receipts import Receipts
+from tests.support.workloads.transactions.receipts import Receipts
 
 STOCK = 20
 # Orders go on for a while after the last unit is sold, because that is when overselling would happen.

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvstore import Add, AddResult, Client, Put, RangeResult, Refused, Transaction, TxnResult
 from tests.support.checkers.history import Entry, History
-from tests.support.checkers.receipts import Issue, Look, Reading
+from tests.support.checkers.transactions.receipts import Issue, Look, Reading
 from tests.support.workloads.base import NOT_THERE_YET, insist, noted
 
 # For a transaction that loses against others.

@@ -1,4 +1,4 @@
-"""Gives values at the edges to all options: `python -m tests.cluster.edge_values`, or `make verify NAME=options`.
+"""Gives edge values to all options: `python -m tests.cluster.commands.edge_values`, or `make verify NAME=options`.
 
 Each value must work, or be refused with a message. A traceback is a failure, also in the log of a server.
 

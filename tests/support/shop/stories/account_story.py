@@ -31,7 +31,7 @@ from services.users.service import Settings, UserService
 from services.users.throttle import Throttle
 from tests.support.shop.job_runs import run_of
 from tests.support.shop.shop import PASSWORD, Outbox
-from tests.support.shop.transcript import Transcript, changed_fields
+from tests.support.shop.stories.transcript import Transcript, changed_fields
 
 ADA = "ada@example.com"
 HOME, CAFE = Origin("192.0.2.1", "laptop", "request-1"), Origin("192.0.2.2", "phone", "request-2")

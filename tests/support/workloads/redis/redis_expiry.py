@@ -13,10 +13,10 @@ from kvstore import Client
 from kvstore.protocol.errors import KvError
 from kvstore.redis.storage.database import REDIS_ROOT
 from tests.support.checkers.history import History
-from tests.support.checkers.redis_records import check_records, leftovers
+from tests.support.checkers.redis.redis_records import check_records, leftovers
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.gateway import Command
-from tests.support.workloads.redis_calls import Gateways, Unexpected, answered, insist
+from tests.support.workloads.redis.redis_calls import Gateways, Unexpected, answered, insist
 
 TTL_MAX_S = 2.0
 # Log time may have fallen behind, but then it runs as fast as real time. So all keys expire in their time.

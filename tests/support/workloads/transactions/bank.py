@@ -26,9 +26,9 @@ from kvstore import (
     Transaction,
     TxnResult,
 )
-from tests.support.checkers.bank import ReadAccounts, Statement, Transfer, check_bank
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.revisions import check_revisions
+from tests.support.checkers.transactions.bank import ReadAccounts, Statement, Transfer, check_bank
 from tests.support.workloads.base import NOT_THERE_YET, establish, insist, noted, one_or_several
 
 INITIAL = 50

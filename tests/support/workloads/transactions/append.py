@@ -26,9 +26,9 @@ from kvstore import (
     Transaction,
     TxnResult,
 )
-from tests.support.checkers.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.revisions import check_revisions
+from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.workloads.base import insist, noted, one_or_several
 
 # Every read returns the whole list. With this many elements, a list lives through several faults.

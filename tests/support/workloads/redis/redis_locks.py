@@ -16,10 +16,10 @@ from typing import Any
 from kvstore import Client
 from tests.support.checkers.history import History
 from tests.support.checkers.linearizability import check
-from tests.support.checkers.redis_locks import Answer, Extend, LockModel, Look, Release, Take
+from tests.support.checkers.redis.redis_locks import Answer, Extend, LockModel, Look, Release, Take
 from tests.support.fakes.gateway import Command, RedisClient
 from tests.support.workloads.base import all_ended
-from tests.support.workloads.redis_calls import Gateways, answered, failure_in, insist
+from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
 OPERATIONS_PER_LOCK = 60
 TTLS_S = (0.2, 0.5, 2.0)

@@ -25,9 +25,9 @@ from services.shared.problems import Problem
 from services.shared.store.idempotency import Prepare, Response
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.rules.order_shelf import Shelf
 from tests.support.shop.job_runs import decode_job, run_of
-from tests.support.shop.transcript import Transcript, changed_fields
+from tests.support.shop.stories.order_shelf import Shelf
+from tests.support.shop.stories.transcript import Transcript, changed_fields
 
 ORDER_ID, PAY_BY_MS = 7, 60_000
 TRACE = "the trace of the request"

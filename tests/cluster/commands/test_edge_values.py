@@ -23,7 +23,7 @@ TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "
 
 def test_a_slice_of_all_options() -> None:
     """All values pass through the checks of their option. `make verify` also runs all that these accept."""
-    command = [sys.executable, "-m", "tests.cluster.edge_values", "--most", "50", "--also", KNOWN]
+    command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", KNOWN]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
     assert ended.returncode == 0, ended.stdout + ended.stderr
 

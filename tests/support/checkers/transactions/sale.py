@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from tests.support.checkers.history import Entry, told
-from tests.support.checkers.receipts import Issue, Look, check_receipts
+from tests.support.checkers.transactions.receipts import Issue, Look, check_receipts
 from tests.support.checkers.verdict import Inconsistent
 
 

@@ -1,4 +1,4 @@
-"""Raffles: scripts whose effect depends on chance and on the time. See `checkers/raffle.py`."""
+"""Raffles: scripts whose effect depends on chance and on the time. See `checkers/redis/raffle.py`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 
 from kvstore import Client
 from tests.support.checkers.history import History
-from tests.support.checkers.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
+from tests.support.checkers.redis.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
 from tests.support.fakes.gateway import RedisClient
-from tests.support.workloads.redis_calls import Gateways, answered, failure_in, insist
+from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
 TICKETS = frozenset(b"ticket%d" % number for number in range(16))
 # After this many operations, the bag is mostly empty.

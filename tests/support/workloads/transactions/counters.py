@@ -12,10 +12,10 @@ from random import Random
 
 from kvstore import Add, Client
 from tests.support.checkers.history import History
-from tests.support.checkers.receipts import check_receipts
 from tests.support.checkers.revisions import check_revisions
+from tests.support.checkers.transactions.receipts import check_receipts
 from tests.support.workloads.base import one_or_several
-from tests.support.workloads.receipts import Receipts
+from tests.support.workloads.transactions.receipts import Receipts
 
 # Every read returns all receipts. After this many, the workload goes on with a new counter.
 RECEIPTS_PER_COUNTER = 60

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import kvstore
-from tests.cluster.test_processes import refusal
+from tests.cluster.faults.test_processes import refusal
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
 from tests.support.rig.process import Process, python

@@ -1,4 +1,4 @@
-"""Runs Redis's own tests on the gateway: `python -m tests.campaigns.redis_suites.tcl type/list multi`.
+"""Runs Redis's own tests on the gateway: `python -m tests.campaigns.redis_suites.upstream.tcl type/list multi`.
 
 They are written in Tcl, and can run on any server. Debian's source package has them, and apt fetches it into
 `build/redis-suite`. Nothing of them is in this repository.
@@ -28,8 +28,8 @@ from typing import Any, Final
 from msgspec import Struct
 from rich.console import Console
 
-from tests.campaigns.redis_suites.known import surprises
 from tests.campaigns.redis_suites.server import server
+from tests.campaigns.redis_suites.upstream.known import surprises
 from tests.support.rig.cluster import ROOT, free_ports
 
 KNOWN: Final = Path(__file__).with_name("tcl.toml")
@@ -137,7 +137,7 @@ async def run(units: Sequence[str], port: int, console: Console) -> bool:
 
 def main() -> int:
     known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.tcl", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.upstream.tcl", description=__doc__)
     parser.add_argument("units", nargs="*", metavar="UNIT", help=f"of {', '.join(known)} (default: all)")
     parser.add_argument("--port", type=int, default=0, help="of another server, such as a real Redis, to compare with")
     arguments = parser.parse_args()

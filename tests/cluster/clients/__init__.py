@@ -1,0 +1,1 @@
+"""The client library against a real cluster."""

@@ -1,0 +1,1 @@
+"""The `kvstore` command against real nodes."""

@@ -1,0 +1,1 @@
+"""Kills, partitions, power loss and full disks, with real processes."""

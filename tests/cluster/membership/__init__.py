@@ -1,0 +1,1 @@
+"""Real nodes that join, leave, move or lose their disks."""

@@ -1,0 +1,1 @@
+"""Checkers of the workloads that use Redis's protocol."""

@@ -1,0 +1,1 @@
+"""Checkers of the workloads that use transactions over several keys."""

@@ -1,0 +1,1 @@
+"""Workloads that use Redis's protocol. Begin with `redis_calls.py`."""
