@@ -1,1 +1,1 @@
-"""What all benchmarks use: results as data (`results.py`), the measured cluster, the machine, and option types."""
+"""Parts of all benchmarks: results as data (`results.py`), the measured cluster, the machine, and option types."""

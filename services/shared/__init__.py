@@ -1,4 +1,4 @@
-"""What all services are built of. Begin with `api/endpoints.py` and `store/idempotency.py`.
+"""The common parts of all services. Begin with `api/endpoints.py` and `store/idempotency.py`.
 
 - Requests: `serving/` (the process), `http/` (connections and limits), `api/` (endpoints), `auth/`, `problems.py`.
 - Data and background work: `store/`, `work/` (jobs), `events/` (outbox and webhooks), `emails/`.

@@ -1,1 +1,1 @@
-"""What staff use to work on orders: search, statistics and notes. Begin with `search.py`, which reads `index.py`."""
+"""The tools of staff for orders: search, statistics and notes. Begin with `search.py`, which reads `index.py`."""
