@@ -191,10 +191,10 @@ def test_services_and_examples_use_only_the_public_face_of_kvstore() -> None:
             assert not is_module, f"{name_of(path)} imports {module}; it may only `import kvstore`"
 
 
-def test_kvstore_knows_nothing_of_services_tests_and_bench() -> None:
+def test_kvstore_knows_nothing_of_services_and_neither_knows_demo_tests_or_bench() -> None:
     for path in sources("kvstore", "services"):
         for module in imports(path):
-            assert top(module) not in {"tests", "bench"}, f"{name_of(path)} imports {module}"
+            assert top(module) not in {"demo", "tests", "bench"}, f"{name_of(path)} imports {module}"
             if path.is_relative_to(ROOT / "kvstore"):
                 assert top(module) != "services", f"{name_of(path)} imports {module}"
 
