@@ -14,22 +14,19 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench import http, load, workloads
-from bench.cluster import MeasuredCluster, prepare
-from bench.exits import exit_code
-from bench.http import _rounds
-from bench.results import BenchError, Measurement
+from bench.commands import http
+from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS, USERS
+from bench.commands.http import _rounds
+from bench.common.cluster import MeasuredCluster, prepare
+from bench.common.exits import exit_code
+from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
 from bench.sale.shop import OurShop
-from bench.shop import OurService
-from bench.websystem import Workload
-from bench.wrk import Wrk
+from bench.store import load, workloads
+from bench.web.shop import OurService
+from bench.web.websystem import Workload
+from bench.web.wrk import Wrk
 
-KEYS = 2000  # as in `python -m bench core`
-# Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
-USERS = 250
-PRICED_SALES = "paid sales with tax, shipping and a coupon"
-SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"  # as in older commits
 # The options of each kind of sale.
 _SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 

@@ -69,7 +69,7 @@ class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class LineItem(Struct, frozen=True, gc=False):
-    """Some units of one product."""
+    """A quantity of one product."""
 
     sku: str
     quantity: int
@@ -257,6 +257,21 @@ class PackingSlipBody(Struct, frozen=True):
     ship_to: PostalAddress | None
     lines: tuple[LineItem, ...]
     is_shipped: bool
+
+
+class DeclineCode(StrEnum):
+    """Why the provider declined. An adapter uses `OTHER` for a code that is not in this list, and keeps the provider's
+    own code in `Declined.detail`."""
+
+    INSUFFICIENT_FUNDS = "insufficient_funds"
+    INSUFFICIENT_CREDIT = "insufficient_credit"  # of store credit
+    STOLEN_CARD = "stolen_card"
+    EXPIRED_CARD = "expired_card"
+    INVALID_TOKEN = "invalid_token"  # noqa: S105  # a reason, not a secret
+    ACTION_REFUSED = "action_refused"  # the customer refused, or could not confirm their identity
+    VOIDED = "voided"  # voided before it was authorised
+    REFUND_FAILED = "refund_failed"  # the customer's bank does not accept the refund
+    OTHER = "other"
 
 
 class PaymentFlow(StrEnum):

@@ -1,8 +1,8 @@
 """Endpoints of payments and refunds, and of the provider's webhooks.
 
 No endpoint calls the provider. It enqueues a job and responds, and a worker runs the job. Clients wait for the result
-(`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
-effect: a worker asks the provider about the payment now.
+(`payments/waiting_requests.py`), or follow the order's events. A webhook, and a customer who comes back from the bank,
+have the same effect: a worker asks the provider about the payment now.
 
 Most webhooks only repeat the provider's response to one of our requests. They are acknowledged without even a read.
 That is safe even if the webhook arrives first, because the job that sent the request is retried until the response is
@@ -20,11 +20,11 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts import credit
-from services.contracts.catalogue.products import QUANTITY_MAX
+from services.contracts.catalogue.products import QUANTITY_MAX, Sku
+from services.contracts.order_inputs import PaymentInput
 from services.contracts.orders import (
     LINES_BYTES_MAX,
     LINES_MAX,
-    CaptureMode,
     HoldReason,
     OrderBody,
     PaymentBody,
@@ -34,23 +34,22 @@ from services.contracts.orders import (
     RefundLine,
 )
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.checkout.budget import UnpaidBudget
+from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.fulfilment.blocks import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.results import WAIT_MAX_S, PaymentResults
+from services.orders.payments.waiting_requests import WAIT_MAX_S, PaymentResults
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
 from services.orders.records.orders import Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
-from services.orders.records.products import Currency, Sku
+from services.orders.records.products import Currency
 from services.orders.rules import payment_rules
 from services.orders.rules.bodies import part_body
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import client_has, etag, tagged_response
-from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import RequestBody, Text
 from services.shared.http.client_addresses import client_address
 from services.shared.http.in_flight import read_body
@@ -68,31 +67,6 @@ _RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
-ReturnUrl = Annotated[
-    str,
-    Meta(
-        max_length=500,
-        pattern=r"\Ahttps?://[!-~]+\Z",
-        description="The page to which the provider sends the customer back. The order's id takes the place of "
-        "`{order_id}` in it. It must be a page of the shop. Some providers need it, such as `stripe`.",
-    ),
-]
-
-
-class PaymentInput(RequestBody, frozen=True):
-    """An attempt to pay an order. `provider` is one of `GET /v1/payment-methods`. Without it, the shop's first provider
-    is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
-    browser gets it from the provider."""
-
-    provider: Annotated[str, Meta(max_length=40, examples=["sandbox"])] = ""
-    token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
-    capture: CaptureMode = CaptureMode.AUTOMATIC
-    return_url: ReturnUrl | None = None
-
-    def check_allowed(self, caller: Caller | None) -> None:
-        """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
-        if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
-            raise Problem("forbidden", "Only staff may use manual capture")
 
 
 class EmailConfirmationInput(RequestBody, frozen=True):

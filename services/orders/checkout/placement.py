@@ -14,7 +14,7 @@ It writes
   product are summed first. If there is too little stock, the store refuses the whole transaction. Products without
   stock tracking are skipped;
 - the counters of unpaid orders, unless the order is paid immediately. The store refuses the transaction if they exceed
-  their limits (`budget.py`);
+  their limits (`unpaid_budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
   includes a payment, the payment and its job replace the expiry job;
@@ -38,15 +38,14 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
-from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
+from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
+from services.contracts.order_inputs import LineItemInput, PaymentInput
 from services.contracts.orders import LINES_MAX, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import ORDER, OrderEvent
-from services.orders.api.payments import PaymentInput
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
-from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import (
     CartLine,
     Carts,
@@ -57,6 +56,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
+from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, Pricing, Shopper
@@ -75,7 +75,7 @@ from services.orders.records.orders import (
     order_key,
 )
 from services.orders.records.prices import take_coupon
-from services.orders.records.products import Currency, Item, Sku, allocated_key
+from services.orders.records.products import Currency, Item, allocated_key
 from services.orders.records.unpaid_counts import bounded, over_budget
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
@@ -93,13 +93,6 @@ from services.shared.store.sessions import session_ended
 from services.shared.telemetry import tracing
 
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
-
-
-class LineItemInput(RequestBody, frozen=True):
-    """A quantity of one product, as a client sends it."""
-
-    sku: Sku
-    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
 
 
 class OrderLineInput(LineItemInput, frozen=True):

@@ -9,7 +9,7 @@ one page of orders, and writes a job for each order's payment, as a webhook does
 short pause, or at the end of a round, an hour after the round began.
 
 The request rate at the provider is thus bounded, however many orders there are. With more orders, a round only takes
-longer. A provider that lists its events does not depend on that: see `changes.py`.
+longer. A provider that lists its events does not depend on that: see `lost_webhooks.py`.
 
 The same rounds find the parcels that were shipped long ago (`fulfilment/old_parcels.py`).
 """

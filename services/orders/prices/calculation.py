@@ -14,7 +14,7 @@ _WHOLE: Final = 100 * PERCENT
 
 
 class Item(Struct, frozen=True, gc=False):
-    """Some units of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
+    """A quantity of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
 
     price: int
     quantity: int

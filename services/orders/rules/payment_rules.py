@@ -10,7 +10,7 @@ needed is *voided*, and captured money is *refunded*.
 - If the order is cancelled while its payment is in progress, or the customer tries another card, the payment gets
   `is_unwanted`. It is then voided, or refunded if it was captured.
 - A request's idempotency key is stored before the provider is called. The rule writes the key and a job; the job's
-  handler calls the provider (`job_handlers.py`).
+  handler calls the provider (`payments/payment_jobs.py`).
 - Once a payment has a job, the shop must assume that its request was sent. Example: a worker stalls just before it
   calls the provider, the customer cancels, and then the worker sends the charge. For that reason only a response of the
   provider can end a payment. After that response, a delayed duplicate has no effect.

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from jsonschema import ValidationError
 
-from services.orders.providers.contract import CHECKS, Check
+from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi
+from tests.support.fakes.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
-from tests.support.shop.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
 
 WORLD = Path(os.environ["STRIPE_WORLD"])
 NOT_APPLYING = {

@@ -13,7 +13,7 @@ from services.admin.audit.run import audit
 from services.orders.emails.owner import summary_values
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
-from services.orders.job_handlers import OrderJobs
+from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import reconciliation_rounds
 from services.orders.records.invoices import BUYERS, WAITING, Cause, summary_key

@@ -49,8 +49,8 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.order_events import checked_operations
-from tests.services.orders.rules.order_shelf import Account, Bank, Shelf
 from tests.support.shop.job_runs import decode_job, write_of
+from tests.support.shop.stories.order_shelf import Account, Bank, Shelf
 
 ORDER_ID = 12
 STOCK = 100
@@ -393,7 +393,7 @@ class OrderRules(RuleBasedStateMachine):
             if job.kind == "expire" and job.due_ms <= self.now_ms:
                 self.do(job, "", 0, lost=False)
 
-    # --- workers, like those in `job_handlers.py` --------------------------------------------------------------------
+    # --- workers, like those in `payment_jobs.py` --------------------------------------------------------------------
 
     @rule(
         choice=st.integers(0, 9), outcome=outcomes, less=st.sampled_from([0, 0, 0, 1]),

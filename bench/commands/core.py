@@ -1,0 +1,188 @@
+"""`python -m bench core`: kvstore and other stores on one machine in one run, one store at a time.
+
+Each round starts every store anew. The first round measures everything. The other rounds measure only what the
+thresholds and the README's table need. These use the medians over all rounds. So it does not matter if the machine was
+busy for a moment.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from rich.console import Console
+
+from bench.commands import report
+from bench.common import machine
+from bench.common.cluster import MeasuredCluster, leader_of, prepare
+from bench.common.processes import run_tool
+from bench.common.results import BenchError, Measurement, Report, write_json
+from bench.peers.etcd import Etcd
+from bench.peers.peer import Durations, Peer
+from bench.peers.postgres import Postgres
+from bench.peers.redis import Redis
+from bench.store import load, workloads
+from bench.store.load import Load, Point
+from bench.store.workloads import Kind
+from tests.support.rig.cluster import ROOT, free_ports
+from tests.support.rig.process import Process, python, wait_until
+
+# Every round measures these for kvstore, because the thresholds and the README need them.
+_EVERY_ROUND = (
+    Point(kind=Kind.PUT, connections=1),
+    Point(kind=Kind.PUT, connections=256),
+    Point(kind=Kind.PUT, connections=64, pipeline=16),
+    Point(kind=Kind.GET, connections=64),
+    Point(kind=Kind.ORDER_HOT, connections=64),
+    Point(kind=Kind.ORDER_MANY, connections=64),
+)
+_MATRIX = tuple(
+    Point(kind=kind, connections=connections, pipeline=pipeline)
+    for kind in Kind
+    for connections, pipeline in ((1, 1), (8, 1), (64, 1), (256, 1), (64, 16))
+)
+_CEILING = (Point(kind=Kind.PUT, connections=256), Point(kind=Kind.ORDER_HOT, connections=64, pipeline=16))
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """The options of the command line."""
+
+    peers: tuple[str, ...]
+    endpoints: tuple[str, ...] = ()
+    rounds: int = 3
+    is_brief: bool = False
+    window_s: float = 10.0
+    warmup_s: float = 2.0
+    keys: int = 2000
+    generators: int = 1
+    kinds: tuple[Kind, ...] = tuple(Kind)
+    scratch: Path | None = None
+    json: Path | None = None
+
+
+def run(options: Options, console: Console) -> Report:
+    """Measure and print. Raises BenchError if a store is not installed, a request is refused or a node ends."""
+    durations = Durations(options.keys, options.warmup_s, options.window_s, options.generators)
+    peers = open_peers(options.peers, durations)
+    started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+        scratch = Path(name)
+        # PostgreSQL runs as another user, and must reach its own directory below this one. It can read nothing else.
+        os.chmod(scratch, 0o711)
+        runner = _Runner(options, peers, scratch, console)
+        described = machine.describe(scratch)
+        ceiling = () if options.is_brief else tuple(runner.ceiling())
+        measurements = tuple(runner.rounds())
+    result = Report(
+        machine=described,
+        commit=_commit(),
+        command=report.command_line(sys.argv[1:]),
+        started=started,
+        window_s=options.window_s,
+        warmup_s=options.warmup_s,
+        generator_ceiling=ceiling,
+        measurements=measurements,
+        thresholds=report.thresholds(measurements),
+    )
+    report.show(result, console)
+    write_json(options.json, result, console)
+    return result
+
+
+def _commit() -> str:
+    try:
+        return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
+    except (BenchError, OSError):  # the source came without git
+        return "unknown"
+
+
+class _Runner:
+    def __init__(self, options: Options, peers: dict[str, Peer], scratch: Path, console: Console) -> None:
+        self._options = options
+        self._peers = peers
+        self._scratch = scratch
+        self._console = console
+        self._load = Load(
+            keys=options.keys,
+            warmup_s=options.warmup_s,
+            window_s=options.window_s,
+            generators=options.generators,
+            scratch=scratch,
+        )
+        # Order ids contain the number of the run, so runs on one store do not collide. A given store may have seen
+        # other runs, so start at a random number there.
+        self._runs = count(secrets.randbelow(9000) if options.endpoints else 0)
+
+    def ceiling(self) -> Iterator[Measurement]:
+        """Measure how many requests the generator can send, so that a reader sees whether it is the limit."""
+        (port,) = free_ports(1)
+        with Process(self._scratch / "answerer.log", python("bench.store.answerer", str(port))) as server:
+            server.wait_for_port(port)
+            for point in _CEILING:
+                pids = {"answerer": [server.pid]}
+                yield load.measure("answerer", f"127.0.0.1:{port}", pids, point, self._load, next(self._runs))
+
+    def rounds(self) -> Iterator[Measurement]:
+        matrix = [point for point in _MATRIX if point.kind in self._options.kinds]
+        repeated = [point for point in _EVERY_ROUND if point.kind in self._options.kinds]
+        for turn in range(self._options.rounds):
+            everything = turn == 0 and not self._options.is_brief
+            for one in self._ours(turn, matrix if everything else repeated):
+                yield self._shown(turn, one)
+            for name, peer in self._peers.items():
+                directory = self._scratch / f"{name}-{turn}"
+                directory.mkdir()
+                with ExitStack() as stack:
+                    stack.callback(peer.stop)
+                    peer.start(directory)
+                    for one in peer.measure(everything):
+                        yield self._shown(turn, one)
+
+    def _ours(self, turn: int, points: Sequence[Point]) -> Iterator[Measurement]:
+        records = workloads.preparation(self._options.keys)
+        if given := ",".join(self._options.endpoints):  # thresholds apply only to nodes that were started here
+            prepare(given, records)
+            leader = wait_until("a leader", lambda: leader_of(given))
+            for point in points:
+                yield load.measure(report.GIVEN, leader, {}, point, self._load, next(self._runs))
+                if leader_of(given) != leader:
+                    raise BenchError("the leader changed during the run")
+            return
+        directory = self._scratch / f"kvstore-{turn}"
+        directory.mkdir()
+        with MeasuredCluster(directory) as cluster:
+            prepare(cluster.url, records)
+            for point in points:
+                yield load.measure(
+                    report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._runs)
+                )
+                cluster.check()
+
+    def _shown(self, turn: int, one: Measurement) -> Measurement:
+        pipeline = f" x {one.pipeline}" if one.pipeline > 1 else ""
+        self._console.print(
+            f"{time.strftime('%H:%M:%S')} round {turn + 1}: {one.system}, {one.workload}, {one.connections}{pipeline}: "
+            f"{one.per_second:,.0f}/s, p50 {one.p50_ms or 0:.2f} ms",
+            highlight=False,
+            style="dim",
+        )
+        return msgspec.structs.replace(one, round=turn)
+
+
+def open_peers(names: Sequence[str], durations: Durations) -> dict[str, Peer]:
+    """Return the named stores, not started yet. Raises BenchError if a name is unknown or a store is not installed."""
+    known: dict[str, type[Etcd] | type[Postgres] | type[Redis]] = {"etcd": Etcd, "postgres": Postgres, "redis": Redis}
+    unknown = [name for name in names if name not in known]
+    if unknown:
+        raise BenchError(f"no such peer: {', '.join(unknown)}; there are {', '.join(known)}, and `none`")
+    return {name: known[name](durations) for name in names}

@@ -1,0 +1,1 @@
+"""Parts of all benchmarks: results as data (`results.py`), the measured cluster, the machine, and option types."""

@@ -1,0 +1,35 @@
+"""Finds and runs the programs of the peers. Servers are a `Process` of the tests' rig."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Sequence
+
+from bench.common.results import BenchError
+
+
+def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:
+    """Return the full path of a peer's program. Raises BenchError if it is not installed."""
+    for candidate in (program, *(f"{directory}/{program}" for directory in directories)):
+        path = shutil.which(candidate)
+        if path is not None:
+            return path
+    raise BenchError(
+        f"peer {peer} is missing: there is no `{program}` on this machine. Install the peers: make bench-deps"
+    )
+
+
+def run_tool(command: Sequence[str], *, environment: dict[str, str] | None = None, timeout_s: float) -> str:
+    """Run a program to its end and return its standard output. Raises BenchError if it fails."""
+    try:
+        done = subprocess.run(
+            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
+        )
+    except subprocess.TimeoutExpired:
+        raise BenchError(f"{command[0]} did not end within {timeout_s:.0f} s") from None
+    if done.returncode != 0:
+        raise BenchError(
+            f"{' '.join(command)} ended with code {done.returncode}:\n{done.stdout[-800:]}{done.stderr[-800:]}"
+        )
+    return done.stdout

@@ -1,0 +1,361 @@
+"""The load generator: one process with many connections. Each has its own session and sends in a closed loop.
+
+A connection keeps `pipeline` requests in flight, and sends the next one when a response arrives. It opens a session
+first and numbers its writes. So a write costs the store as much as that of a real client.
+
+This process shares its cores with the nodes that it measures, so it must be cheap. It does not use the client library.
+Requests are encoded beforehand, and a response is read with one `unpack` of a fixed layout. A response with another
+layout is decoded by the codec. Every response but success ends the run with its code and message. etcd gets
+the same load from the same process, over gRPC.
+
+`load.py` starts it as a child: `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the line
+`START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the responses between these two
+moments. It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import struct
+import sys
+import time
+from array import array
+from collections.abc import Awaitable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import uvloop
+from msgspec import Raw, Struct
+
+from bench.common.results import BenchError
+from bench.store import etcd_grpc, workloads
+from bench.store.workloads import Kind
+from kvstore.protocol import codec
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
+
+# If a request has no response for this long, the cluster is not serving. Percentiles would not show this.
+RESPONSE_S = 10.0
+# The first request id. Ids from here on always take five bytes, so the fields of a response have fixed places.
+_FIRST_ID = 0x10000
+# length, array(6) and tag 2, uint32 id, uint64 session, uint32 seq, uint32 acked_below; the request follows.
+_WRITE = struct.Struct(">IHBIBQBIBI")
+_WRITE_BODY_BYTES = _WRITE.size - 4
+# length, array(5) and tag 3, uint32 id, level, min_revision 0; the request follows.
+_READ = struct.Struct(">IHBIBB")
+_READ_BODY_BYTES = _READ.size - 4
+# length, array(3) and tag 2, uint32 id, the result's array header and its tag.
+_RESPONSE = struct.Struct(">IHBIBB")
+_RESPONSE_HEAD = 0x9302
+_UINT32, _UINT64 = 0xCE, 0xCF
+
+_now = time.monotonic_ns
+
+
+class Spec(Struct, frozen=True, kw_only=True):
+    """The task of one generator process.
+
+    - `first_connection`: the number of its first connection among all generators.
+    - `is_etcd`: the address is etcd's. It takes only the kinds `put` and `get`.
+    """
+
+    address: str
+    kind: Kind
+    connections: int
+    pipeline: int
+    keys: int
+    run: int
+    first_connection: int = 0
+    samples: str
+    is_etcd: bool = False
+
+
+class Outcome(Struct, frozen=True, kw_only=True):
+    operations: int
+    error: str = ""
+
+
+class Generator:
+    """All connections of this process."""
+
+    def __init__(self, spec: Spec) -> None:
+        self.spec = spec
+        self.begin_ns = self.end_ns = 0
+        self.latencies_ns = array("q")
+        self._open: list[Connection | EtcdConnection] = []
+        self._loading = 0
+        self._idle = asyncio.Event()
+        self._failed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    async def connect(self) -> None:
+        """Open all connections and their sessions. Raises BenchError."""
+        host, port = split_address(self.spec.address)
+        loop = asyncio.get_running_loop()
+        for number in range(self.spec.connections):
+            if self.spec.is_etcd:
+                etcd = EtcdConnection(self, self.spec.first_connection + number)
+                self._open.append(etcd)
+                await loop.create_connection(partial(_same, etcd.channel), host, port)
+                continue
+            stream = workloads.requests(
+                self.spec.kind, self.spec.keys, self.spec.first_connection + number, self.spec.run
+            )
+            connection = Connection(self, stream)
+            self._open.append(connection)
+            await loop.create_connection(partial(_same, connection), host, port)
+        await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_S)
+
+    async def run(self, begin_ns: int, end_ns: int) -> None:
+        """Send requests from now on, and count the responses between the two moments. Return when all are answered."""
+        self.begin_ns, self.end_ns = begin_ns, end_ns
+        self._loading = len(self._open)
+        for connection in self._open:
+            connection.start()
+        await self._or_failure(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_S)
+
+    async def close(self) -> None:
+        """End the sessions. Otherwise each run would leave its sessions in the store."""
+        await self._or_failure(asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_S)
+        for connection in self._open:
+            connection.close()
+
+    def fail(self, message: str) -> None:
+        if not self._failed.done():
+            self._failed.set_exception(BenchError(message))
+
+    def finished(self) -> None:
+        """Note that one more connection has all its responses and sends no more."""
+        self._loading -= 1
+        if self._loading == 0:
+            self._idle.set()
+
+    async def _or_failure(self, work: Awaitable[object], timeout_s: float) -> None:
+        waiting: asyncio.Future[Any] = asyncio.ensure_future(work)
+        await asyncio.wait({waiting, self._failed}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._failed.done():
+            waiting.cancel()
+            self._failed.result()
+        if not waiting.done():
+            waiting.cancel()
+            raise BenchError(f"{self.spec.address} did not respond within {timeout_s:.0f} s")
+        waiting.result()
+
+
+def _same(protocol: asyncio.Protocol) -> asyncio.Protocol:
+    return protocol
+
+
+class Connection(asyncio.Protocol):
+    """One client: a session, its sequence numbers, and the requests in flight."""
+
+    def __init__(self, generator: Generator, requests: Iterator[bytes]) -> None:
+        self._generator = generator
+        self._next_request = requests.__next__
+        self._level = workloads.READ_LEVELS.get(generator.spec.kind)
+        self._tag = workloads.RESULT_TAGS[generator.spec.kind]
+        # Request id -> time of sending, in this order. So the first key is the oldest request without a response.
+        self._sent: dict[int, int] = {}
+        self._id = _FIRST_ID - 1
+        self._session = 0
+        self._rest = b""
+        self._loading = False
+        loop = asyncio.get_running_loop()
+        self.ready: asyncio.Future[None] = loop.create_future()
+        self._closed: asyncio.Future[None] = loop.create_future()
+
+    # --- before and after the load ---
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports have asyncio's methods but not its base class.
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.write(
+            codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
+            + codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession()))))
+        )
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self._closed.done() or not self.ready.done():
+            self._generator.fail(f"{self._generator.spec.address} closed a connection: {error or 'end of stream'}")
+
+    def start(self) -> None:
+        """Send the first `pipeline` requests. Each response then triggers the next request."""
+        self._loading = True
+        self._transport.write(b"".join([self._request(_now()) for _ in range(self._generator.spec.pipeline)]))
+
+    async def close_session(self) -> None:
+        self._id += 1
+        frame = codec.Write(self._id, self._session, self._id, self._id, Raw(codec.encode_request(CloseSession())))
+        self._transport.write(codec.encode_frame(frame))
+        await self._closed
+
+    def close(self) -> None:
+        self._transport.close()
+
+    # --- the load ---
+
+    def _request(self, now: int) -> bytes:
+        request = self._next_request()
+        self._id = number = self._id + 1
+        sent = self._sent
+        sent[number] = now
+        if self._level is not None:
+            return _READ.pack(_READ_BODY_BYTES + len(request), 0x9503, _UINT32, number, self._level, 0) + request
+        # Use the request ids as sequence numbers: these may start anywhere, and only have to rise.
+        return (
+            _WRITE.pack(
+                _WRITE_BODY_BYTES + len(request),
+                0x9602,
+                _UINT32,
+                number,
+                _UINT64,
+                self._session,
+                _UINT32,
+                number,
+                _UINT32,
+                next(iter(sent)),
+            )
+            + request
+        )
+
+    def data_received(self, data: bytes) -> None:
+        now = _now()
+        if self._rest:
+            data = self._rest + data
+        at, end = 0, len(data)
+        answered = 0
+        while end - at >= 4:
+            # This is the shortest response with the fixed layout. The codec decodes shorter frames.
+            if end - at >= _RESPONSE.size:
+                size, head, kind, number, _, tag = _RESPONSE.unpack_from(data, at)
+            else:
+                size, head, kind, number, tag = int.from_bytes(data[at : at + 4], "big"), 0, 0, 0, 0
+            after = at + 4 + size
+            if after > end:
+                break
+            if head != _RESPONSE_HEAD or kind != _UINT32 or tag != self._tag or not self._loading:
+                read = self._other_frame(data[at + 4 : after])
+                if read is None:
+                    at = after
+                    continue
+                number = read
+            at = after
+            sent_at = self._sent.pop(number, None)
+            if sent_at is None:
+                self._generator.fail(f"a response arrived for request {number}, which was not waiting for one")
+                return
+            answered += 1
+            if self._generator.begin_ns <= now < self._generator.end_ns:
+                self._generator.latencies_ns.append(now - sent_at)
+        self._rest = data[at:]
+        if answered:
+            if now < self._generator.end_ns:
+                if answered == 1:
+                    self._transport.write(self._request(now))
+                else:
+                    self._transport.write(b"".join([self._request(now) for _ in range(answered)]))
+            elif not self._sent:
+                self._loading = False
+                self._generator.finished()
+
+    def _other_frame(self, body: bytes) -> int | None:
+        """Decode another frame with the codec. Return the request's id if it answers a request of the load.
+
+        Return None for responses about sessions, and for everything that fails the run.
+        """
+        try:
+            frame = codec.decode_server_frame(body)
+            if isinstance(frame, codec.Welcome):
+                return None
+            if isinstance(frame, codec.Answer):
+                result = codec.decode_result(frame.result)
+                if isinstance(result, SessionResult):
+                    self._session_response(result)
+                    return None
+                if isinstance(result, ErrorResult):
+                    self._refused(result.code, result.message)
+                    return None
+                if self._loading and frame.id in self._sent and body[-len(bytes(frame.result)) + 1] == self._tag:
+                    return frame.id
+            if isinstance(frame, codec.Failure):
+                self._refused(frame.code, frame.message)
+                return None
+            self._generator.fail(f"a response arrived that belongs to no request: {frame!r}")
+        except Refused as error:
+            self._generator.fail(f"{self._generator.spec.address} sent an invalid frame: {error}")
+        return None
+
+    def _session_response(self, result: SessionResult) -> None:
+        if not self.ready.done():
+            self._session = result.session
+            self.ready.set_result(None)
+        elif not self._closed.done():
+            self._closed.set_result(None)
+
+    def _refused(self, code: str, message: str) -> None:
+        self._generator.fail(f"a {self._generator.spec.kind} request was refused: {message} [{code}]")
+
+
+class EtcdConnection:
+    """One client of etcd. The token of a call is the time when it was sent."""
+
+    def __init__(self, generator: Generator, number: int) -> None:
+        spec = generator.spec
+        self._generator = generator
+        self._next_request = workloads.etcd_requests(spec.kind, spec.keys, number).__next__
+        method = {Kind.PUT: etcd_grpc.PUT, Kind.GET: etcd_grpc.RANGE}[spec.kind]
+        self.channel = etcd_grpc.Channel(method, self._answered, generator.fail)
+        self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.ready.set_result(None)  # gRPC has no session to open
+
+    async def close_session(self) -> None:
+        pass
+
+    def start(self) -> None:
+        for _ in range(self._generator.spec.pipeline):
+            self.channel.call(self._next_request(), _now())
+        self.channel.flush()
+
+    def close(self) -> None:
+        self.channel.close()
+
+    def _answered(self, sent: list[int]) -> None:
+        now, generator = _now(), self._generator
+        if now < generator.end_ns:
+            for sent_at in sent:
+                if generator.begin_ns <= now:
+                    generator.latencies_ns.append(now - sent_at)
+                self.channel.call(self._next_request(), now)
+            self.channel.flush()
+        elif self.channel.is_idle:
+            generator.finished()
+
+
+async def generate(spec: Spec) -> array[int]:
+    """Run one generator, as the module's docstring describes. Return the latencies. Raises BenchError and OSError."""
+    generator = Generator(spec)
+    await generator.connect()
+    # The load makes no reference cycles. The garbage collector would only cause pauses at random moments.
+    gc.collect()
+    gc.disable()
+    print("ready", flush=True)
+    begin, end = sys.stdin.readline().split()
+    await generator.run(int(begin), int(end))
+    await generator.close()
+    return generator.latencies_ns
+
+
+def main(spec: Spec) -> Outcome:
+    try:
+        latencies_ns = uvloop.run(generate(spec))
+        Path(spec.samples).write_bytes(latencies_ns.tobytes())
+    except (BenchError, OSError) as error:
+        return Outcome(operations=0, error=str(error))
+    return Outcome(operations=len(latencies_ns))
+
+
+if __name__ == "__main__":
+    print(msgspec.json.encode(main(msgspec.json.decode(sys.argv[1], type=Spec))).decode(), flush=True)

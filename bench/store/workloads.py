@@ -1,0 +1,131 @@
+"""The workloads. Their requests are encoded before the measurement, so sending one is cheap.
+
+The peers' scripts do the same with the same sizes; README.md says how.
+
+- `put`: write a 100-byte value to one of `keys` keys. Each connection has its own shuffled order.
+- `get`, `get-local`: read one of these keys, linearizable or from the node that is asked.
+- `order-hot`, `order-1000`: a transaction that takes one item from a product's stock, and is refused if there is
+  none. It also writes an order, an entry in the user's order index, and an idempotency record. All orders take from one
+  product, or from 1,000.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from enum import StrEnum
+from functools import cache
+
+from bench.store import etcd_grpc
+from kvstore.protocol import codec
+from kvstore.protocol.model import Add, Put, Range, Txn
+
+VALUE_BYTES = 100
+PRODUCTS = 1000
+# Far more than any run sells: a refused order fails the run, so the stock must not end.
+STOCK = 10**12
+# Stands for an order's id while a request is encoded. It has the same length, and occurs nowhere else in the request.
+_ID_PLACE = b"@@@@/@@@@@@@@@@"
+# The result tags (`kvstore.protocol.model`) of requests that succeeded.
+_PUT_RESULT, _RANGE_RESULT, _TXN_RESULT = 1, 3, 5
+
+
+class Kind(StrEnum):
+    PUT = "put"
+    GET = "get"
+    GET_LOCAL = "get-local"
+    ORDER_HOT = "order-hot"
+    ORDER_MANY = "order-1000"
+
+
+READ_LEVELS = {Kind.GET: codec.ReadLevel.LINEARIZABLE, Kind.GET_LOCAL: codec.ReadLevel.LOCAL}
+RESULT_TAGS = {
+    Kind.PUT: _PUT_RESULT,
+    Kind.GET: _RANGE_RESULT,
+    Kind.GET_LOCAL: _RANGE_RESULT,
+    Kind.ORDER_HOT: _TXN_RESULT,
+    Kind.ORDER_MANY: _TXN_RESULT,
+}
+
+
+@cache  # every connection needs the same values, and to seed a generator for each one takes seconds
+def value_of(number: int) -> bytes:
+    """Return a value of VALUE_BYTES, the same for the same number. It compresses about as little as real data."""
+    return random.Random(number).randbytes(VALUE_BYTES * 3 // 4).hex().encode()[:VALUE_BYTES]
+
+
+def key_of(number: int) -> bytes:
+    return b"bench/key/%06d" % number
+
+
+def stock_key(product: int) -> bytes:
+    return b"bench/stock/%04d" % product
+
+
+def preparation(keys: int) -> Iterator[Put]:
+    """Yield the writes that prepare the store for all workloads."""
+    for number in range(keys):
+        yield Put(key_of(number), value_of(number))
+    for product in range(PRODUCTS):
+        yield Put(stock_key(product), b"%d" % STOCK)
+
+
+def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes]:
+    """Yield the encoded requests of one connection, without end.
+
+    `run` is the number of this run on the same store. It keeps the order ids of two runs apart, as long as `run` and
+    `connection` stay below 10,000.
+    """
+    if kind in (Kind.ORDER_HOT, Kind.ORDER_MANY):
+        products = [0] if kind is Kind.ORDER_HOT else list(range(PRODUCTS))
+        random.Random(connection).shuffle(products)
+        return _orders([_order_parts(product) for product in products], b"%04d/%04d" % (connection, run))
+    numbers = _shuffled(keys, connection)
+    if kind is Kind.PUT:
+        return _cycle([codec.encode_request(Put(key_of(number), value_of(number))) for number in numbers])
+    return _cycle([codec.encode_request(Range(key_of(number))) for number in numbers])
+
+
+def etcd_requests(kind: Kind, keys: int, connection: int) -> Iterator[bytes]:
+    """Yield the same puts or gets as `requests`, encoded for etcd."""
+    numbers = _shuffled(keys, connection)
+    if kind is Kind.PUT:
+        return _cycle([etcd_grpc.put(key_of(number), value_of(number)) for number in numbers])
+    return _cycle([etcd_grpc.get(key_of(number)) for number in numbers])
+
+
+def _shuffled(keys: int, connection: int) -> list[int]:
+    numbers = list(range(keys))
+    random.Random(connection).shuffle(numbers)
+    return numbers
+
+
+def _cycle(encoded: list[bytes]) -> Iterator[bytes]:
+    while True:
+        yield from encoded
+
+
+def _orders(templates: list[list[bytes]], prefix: bytes) -> Iterator[bytes]:
+    number = 0
+    while True:
+        for parts in templates:
+            number += 1
+            yield (prefix + b"%06d" % number).join(parts)
+
+
+def _order_parts(product: int) -> list[bytes]:
+    """Encode an order, and cut it at the places of its id. To make a request, it is enough to join the parts
+    with an id."""
+    order = b'{"id":"%b","product":%d,"quantity":1,"status":"pending_payment","total":"19.90"}' % (_ID_PLACE, product)
+    parts = codec.encode_request(
+        Txn(
+            success=(
+                Add(stock_key(product), -1, min=0),
+                Put(b"bench/order/" + _ID_PLACE, order.ljust(VALUE_BYTES)),
+                Put(b"bench/user-order/" + _ID_PLACE, b""),
+                Put(b"bench/idempotency/" + _ID_PLACE, b"%032x" % product),
+            )
+        )
+    ).split(_ID_PLACE)
+    assert len(parts) == 5, "an order holds its id four times: in its key, its value, and two more keys"
+    return parts

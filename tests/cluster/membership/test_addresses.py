@@ -1,0 +1,66 @@
+"""Real nodes that come back at other addresses, or whose names are slow to look up."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import kvstore
+from tests.cluster.faults.test_processes import refusal
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
+from tests.support.rig.process import Process, python
+
+
+@asynccontextmanager
+async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
+    """Run a command until the block ends. It must then end without an error."""
+    with Process(path / "command.log", python("kvstore.cli.main", *arguments)) as process:
+        yield
+        assert await process.terminate() == 0
+
+
+async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) -> None:
+    """Like `docker compose down` and `up`: no node is at the address that the others know."""
+    data = tmp_path / "data"
+
+    async def started() -> bool:
+        return (data / "cluster.json").exists()
+
+    base = 0
+    for start in (1, 2):
+        base = free_base_port(other_than=base)
+        async with running(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
+            await until(started, PATIENCE_S, "all nodes are started")
+            endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
+            async with kvstore.connect(endpoints, timeout_s=30) as client:
+                assert (await client.add(b"starts", 1)).value == start
+                await until(partial(knows, client, endpoints), PATIENCE_S, "clients learn the new addresses")
+
+
+async def knows(client: kvstore.Client, endpoints: str) -> bool:
+    """Return whether the cluster tells clients these addresses of its members."""
+    return ",".join(member.client_address for member in (await client.status()).members) == endpoints
+
+
+async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> None:
+    """The cluster's id follows from the names and the token, and the names may have changed since then."""
+    first, second, third, fourth = free_ports(4)
+    data = str(tmp_path / "data")
+    serve = ["serve", "--name", "n1", "--data-dir", data]
+    peers = ["--peers", f"n1=127.0.0.1:{first}/127.0.0.1:{second}"]
+    code, _, err = await run_command(*serve, *peers, environment={"KVSTORE_CLUSTER_TOKEN": ""})
+    assert (code, "give --peers and --cluster-token" in err) == (5, True), err
+    async with (
+        running(tmp_path, *serve, *peers, "--cluster-token", "t"),
+        kvstore.connect(f"127.0.0.1:{second}") as client,
+    ):
+        await client.put(b"k", b"v", timeout=PATIENCE_S)
+    moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
+    assert "leave --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
+    async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
+        found = await client.get(b"k", timeout=PATIENCE_S)
+        assert found is not None
