@@ -47,7 +47,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys, read_values
+from services.shared.store.records import encode, read_values
 from services.users.accounts.accounts import account_absent, account_puts
 from services.users.accounts.address_list import new_address
 from services.users.audit_log import OPERATOR, Action
@@ -93,7 +93,7 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
         return product_write(product_of(given, None, ids.next(), now, NOBODY), None, adjustments=adjustments)
 
     async def write(batch: list[SeedProduct]) -> int:
-        present = await read_keys(store, [item_key(each.sku) for each in batch])
+        present = await store.get_many([item_key(each.sku) for each in batch])
         missing = [each for each, record in zip(batch, present, strict=True) if record is None]
         return await _commit(store, [write_of(each) for each in missing])
 
@@ -143,7 +143,7 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
         by_sku = {next(iter(motifs)): motifs for motifs in batch}
         items = await read_values(store, map(item_key, by_sku), decode_item)
         wanted = {item.product_id: by_sku[item.sku] for item in items}
-        records = filter(None, await read_keys(store, map(product_key, wanted)))
+        records = filter(None, await store.get_many(map(product_key, wanted)))
         found = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
         return await _commit(
             store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
@@ -174,7 +174,7 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
 
     async def write(batch: list[SeedUser]) -> int:
         indexes = [await email_key(store, each.account.email) for each in batch]
-        present = await read_keys(store, indexes)
+        present = await store.get_many(indexes)
         missing = [each for each in zip(batch, indexes, present, strict=True) if each[2] is None]
         compares: list[kvstore.Compare] = []
         operations: list[kvstore.Operation] = []

@@ -136,9 +136,9 @@ class UserEventEndpoints:
     async def _apply(self, txn: kvstore.Transaction, data: Data | None) -> None:
         if isinstance(data, events.SessionEnded):
             if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
-                write(txn, await self._ended.marks([data.session_id]))
+                write(txn, self._ended.marks([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
-            write(txn, await self._ended.marks_of_all(_issued_before_s(data)))
+            write(txn, self._ended.marks_of_all(_issued_before_s(data)))
             restore = restore_in(await txn.get(RESTORE_KEY))
             if data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms):
                 lost = Lost(data.known_until_ms, data.ended_ms).after(restore.accounts)

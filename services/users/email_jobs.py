@@ -39,7 +39,6 @@ from services.contracts.shop import KnownShop, ask_for_shop
 from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.problems import Problem
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
@@ -80,7 +79,6 @@ TOKEN_TTL_S: Final = 1800  # long enough to find the email, and no longer
 # An address that is not the account's email is kept this long for its email. While the mail server is down, the job is
 # parked, and staff may need a long weekend to retry it.
 OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
-_LEASE_FILLS_S: Final = 1800.0
 TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
 
 log = structlog.get_logger("services.users")
@@ -98,11 +96,11 @@ def ask_for_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured:
     write(txn, [email_job(purpose, user_id, secured)])
 
 
-def notice_to_former_email(user_id: int, former: bytes, lease: int) -> list[kvstore.Put]:
+def notice_to_former_email(user_id: int, former: bytes) -> list[kvstore.Put]:
     """Return the writes that tell an account's former email of the change. `former` is an encoded `EmailChange` with
     that email. Each notice has its own record. Otherwise a thief could prevent it with a second change."""
     email_id = secrets.token_hex(8)
-    kept = kvstore.Put(former_email_key(user_id, email_id), former, lease=lease)
+    kept = kvstore.Put(former_email_key(user_id, email_id), former, lease=kvstore.lease_for(OTHER_EMAIL_KEPT_S))
     return [kept, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
 
 
@@ -136,7 +134,6 @@ class Mailing:
         self._templates = templates
         self._throttle = throttle
         self._clock_ms = clock_ms
-        self._lease = SharedLease(store, TOKEN_TTL_S, _LEASE_FILLS_S)
 
     async def handle(self, run: JobRun) -> None:
         job = run.job
@@ -206,12 +203,12 @@ class Mailing:
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
         mailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
         key = emailed_key(user.id, secret_hash(secret))
-        lease, value = await self._lease.take(), await personal_data(self._store, Service.USERS).encode(mailed, user.id)
+        value = await personal_data(self._store, Service.USERS).encode(mailed, user.id)
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
                 kvstore.unchanged(secured_key(user.id), secured),
             ],
-            success=[kvstore.Put(key, value, lease=lease)],
+            success=[kvstore.Put(key, value, lease=kvstore.lease_for(TOKEN_TTL_S))],
         )
         return f"{user.id}.{secret}" if result.succeeded else ""

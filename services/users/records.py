@@ -12,7 +12,7 @@
 | `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a emailed token | when used; within two hours |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
-| `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
+| `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | three hours after the last attempt |
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
@@ -30,7 +30,7 @@
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
 a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.
 
-Leases delete the records that live for a certain time. Keys name a user by id, and an email by a pseudonym
+Records that live for a certain time have a TTL. Keys name a user by id, and an email by a pseudonym
 (`email_index.py`).
 Inverted numbers have 16 digits, so that the newest record comes first. User 0 never exists. Events about unknown
 accounts are stored under it, so that they cost as much as events about real ones.

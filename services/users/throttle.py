@@ -16,7 +16,7 @@ A sign-in has three counters:
 Attempts with an unknown email count in the same way. Counters name an account and a network address by pseudonyms.
 
 Cost of an attempt: one read of all its counters, and one write. Another write lowers the counters again, and may be
-part of another transaction. Counters are deleted by their lease.
+part of another transaction. Counters expire three hours after their last write.
 """
 
 from __future__ import annotations
@@ -32,16 +32,15 @@ import kvstore
 from services.contracts.email_addresses import index_name, mailbox_of
 from services.shared.http.client_addresses import counted_address
 from services.shared.problems import Problem
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import read_keys, revision_of
+from services.shared.store.records import revision_of
 
 _THROTTLES: Final = b"users/throttle/"
 _KEPT_S: Final = 3 * 3600.0  # longer than any level needs to sink to zero
-_LEASE_FILLS_S: Final = 1800.0
+_TTL: Final = kvstore.lease_for(_KEPT_S)
 # An attack from more addresses cannot try one account: `SIGN_IN_ACCOUNT` lets 30 through, and then one every 30 s, for
-# the four hours that a counter lives.
+# the three hours that a counter lives.
 _EXPORTED_MAX: Final = 1000
 # An attempt that loses more races than this has met an attack, because people do not sign in at the same moment.
 _RACES_MAX: Final = 8
@@ -109,7 +108,6 @@ class RaisedCounter(NamedTuple):
     counter: AttemptCounter
     attempts: Attempts
     revision: int
-    lease: int
 
     @property
     def unchanged(self) -> kvstore.Compare:
@@ -119,12 +117,12 @@ class RaisedCounter(NamedTuple):
         """Return the counter with its present record, or None if the record is gone."""
         if record is None:
             return None
-        return RaisedCounter(self.counter, _decode(record.value), record.mod_revision, record.lease)
+        return RaisedCounter(self.counter, _decode(record.value), record.mod_revision)
 
     def lowered(self, now_ms: int) -> kvstore.Put:
         """Return the write that no longer counts the attempt. Compare `unchanged` in the same transaction."""
         level = max(0.0, _sunk(self.counter.rule, self.attempts, now_ms) - 1)
-        return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=self.lease)
+        return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=_TTL)
 
 
 _decode = msgspec.json.Decoder(Attempts).decode
@@ -200,7 +198,6 @@ class Throttle:
     def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int]) -> None:
         self._store = store
         self._clock_ms = clock_ms
-        self._lease = SharedLease(store, _KEPT_S, _LEASE_FILLS_S)
 
     async def count_attempt(
         self, problem: str, counts: Sequence[AttemptCounter], seen: Sequence[kvstore.Record | None] | None = None
@@ -209,10 +206,9 @@ class Throttle:
         Raises a `Problem` with the code `problem`, and counts nothing, if a pause has not ended."""
         if not counts:
             return []
-        lease = await self._lease.take(len(counts))
         for race in range(_RACES_MAX):
             if seen is None or race > 0:
-                seen = await read_keys(self._store, [count.key for count in counts])
+                seen = await self._store.get_many([count.key for count in counts])
             now = self._clock_ms()
             before = [_decode(record.value) if record is not None else Attempts(0.0, now, now) for record in seen]
             # No pause is longer than the longest one, even if the clocks of two processes differ.
@@ -229,13 +225,13 @@ class Throttle:
                     for count, record in zip(counts, seen, strict=True)
                 ],
                 success=[
-                    kvstore.Put(count.key, _encode(attempts), lease=lease)
+                    kvstore.Put(count.key, _encode(attempts), lease=_TTL)
                     for count, attempts in zip(counts, raised, strict=True)
                 ],
             )
             if result.succeeded:
                 return [
-                    RaisedCounter(count, attempts, result.revision, lease)
+                    RaisedCounter(count, attempts, result.revision)
                     for count, attempts in zip(counts, raised, strict=True)
                 ]
             await self._store.wait_for_others(race + 1)
@@ -252,7 +248,7 @@ class Throttle:
         )
         if result.succeeded:
             return
-        records = await read_keys(self._store, [one.counter.key for one in taken])
+        records = await self._store.get_many([one.counter.key for one in taken])
         for one, record in zip(taken, records, strict=True):
             again = one.again(record)
             if again is not None:

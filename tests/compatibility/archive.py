@@ -42,7 +42,7 @@ class Facts(Struct, frozen=True):
     erased: str
     orders: dict[str, int]
     answers: dict[str, Any]
-    own_responses: dict[str, Any]
+    own_responses: dict[str, Any] = msgspec.field(name="own_answers")
     redis: dict[str, str]
     second_factors: dict[str, str] = {}
 

@@ -1,4 +1,4 @@
-"""The exact numbers of rate limits, throttles, tokens and shared leases, with a clock that the test owns."""
+"""The exact numbers of rate limits, throttles and tokens, with a clock that the test owns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from services.shared.http import limits
 from services.shared.http.limits import Allowance, Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.leases import LEASE_RECORDS_MAX, SharedLease
 from services.shared.store.owners import Service
 from services.users import throttle
 from services.users.authentication import passwords
@@ -170,14 +169,3 @@ async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.
         clock.now_s = Clock.now_s + after_s
         assert ended.surely_lacks("other") is (after_s < POLL_EVERY_S)
         assert [await ended.has(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known
-
-
-async def test_a_shared_lease_is_replaced_when_it_is_full_or_old(store: kvstore.Client) -> None:
-    clock = Clock()
-    shared = SharedLease(store, 1000.0, 10.0, clock)
-    first = await shared.take(LEASE_RECORDS_MAX - 1)
-    assert (await store.lease_status(first)).ttl_ms == 1_020_000
-    assert await shared.take() == first
-    second = await shared.take()
-    clock.now_s += 10.0
-    assert len({first, second, await shared.take()}) == 3

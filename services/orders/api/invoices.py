@@ -16,7 +16,6 @@ import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
 from services.contracts.orders import OrderBody
-from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import xml_of
 from services.orders.invoices.export import export
@@ -108,19 +107,17 @@ class InvoiceApi:
         `is_on` holds for each order that is placed after the response. An order that was placed while it was true gets
         all its documents. Existing documents never change.
         """
-        settings, by = checked_invoicing(body), call.staff
+        settings = checked_invoicing(body)
         new = _flat(settings)
-        for _ in range(PUT_ATTEMPTS):
-            old = await self._store.get(SETTINGS_KEY)
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             before, after = difference(old and _flat(decode_settings(old.value)), new, vars(new))
-            entry = await self._audit.puts_by(by, Change(target="invoicing", before=before, after=after))
-            compare = [*by.signed_in, kvstore.unchanged(SETTINGS_KEY, revision_of(old))]
-            writes = [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION, *entry]
-            if result := await self._store.txn(compare, writes, by.marks):
-                return json_response(_shown(settings), headers={"ETag": etag(result.revision)})
-            by.check(result.ranges)
-        raise Problem("contended", "Somebody else kept changing this: try again")
+            change = Change(target="invoicing", before=before, after=after)
+            return change, [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION]
+
+        _, revision = await self._audit.update(call.staff, SETTINGS_KEY, plan)
+        return json_response(_shown(settings), headers={"ETag": etag(revision)})
 
     @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:

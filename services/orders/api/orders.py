@@ -82,7 +82,7 @@ from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import body_of, encode, read_keys, revision_of
+from services.shared.store.records import body_of, encode, revision_of
 
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 _decode_body = Decoder(OrderBody).decode
@@ -282,7 +282,7 @@ class OrderEndpoints:
 
         These are the addresses, the email, and the codes for which staff have to look at the order.
         """
-        record, address = await read_keys(self._store, (order_key(id), address_key(id)))
+        record, address = await self._store.get_many((order_key(id), address_key(id)))
         if record is None:
             raise no_order()
         order = decode_order(record.value)

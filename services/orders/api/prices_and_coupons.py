@@ -6,7 +6,7 @@ it into the audit log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, ClassVar, Final
 
 import msgspec
@@ -19,7 +19,6 @@ from services.contracts.addresses import COUNTRIES
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.price_tables import CountriesBody, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode
-from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.prices.pricing import Code, Pricing
 from services.orders.records.damage import readable
 from services.orders.records.prices import (
@@ -43,7 +42,7 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, difference
 from services.shared.store.ids import Moment, parse_moment, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys, revision_of
+from services.shared.store.records import encode, revision_of
 
 # The 27 countries of the EU with five classes and their past rates need half as many. Each process arranges the tables
 # again after a change, so their size is also limited in bytes.
@@ -136,8 +135,13 @@ class PriceApi:
         "0", send `If-None-Match: *` in the place of `If-Match`.
         """
         tables = checked_tables(body)
-        stored = StoredTables(**asdict(tables))
-        _, revision = await self._put(call, TABLES_KEY, stored, lambda old: (_change(_tables_in(old), tables), []))
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
+            stored = StoredTables(**asdict(tables))
+            return _change(_tables_in(old), tables), [kvstore.Put(TABLES_KEY, encode(stored)), NEW_VERSION]
+
+        _, revision = await self._audit.update(call.staff, TABLES_KEY, plan)
         return json_response(encode(tables), headers={"ETag": etag(revision)})
 
     @get("/v1/coupons", {200: Page[CouponBody]}, access=Access.STAFF)
@@ -148,7 +152,7 @@ class PriceApi:
         """
         page = await page_of(self._store, COUPONS, query)
         coupons = await readable(self._store, page.data, decode_coupon)
-        uses = await read_keys(self._store, [uses_key(coupon.code) for coupon in coupons])
+        uses = await self._store.get_many([uses_key(coupon.code) for coupon in coupons])
         return json_response(encode(page.showing(map(_coupon_body, coupons, uses))))
 
     @get("/v1/coupons/{code}", {200: CouponBody}, access=Access.STAFF)
@@ -157,7 +161,7 @@ class PriceApi:
 
         The ETag does not change with `used`, so `If-None-Match` has no effect here.
         """
-        record, uses = await read_keys(self._store, (coupon_key(code.upper()), uses_key(code.upper())))
+        record, uses = await self._store.get_many((coupon_key(code.upper()), uses_key(code.upper())))
         if record is None:
             raise Problem("not_found", f"There is no coupon {code}")
         body = _coupon_body(decode_coupon(record.value), uses)
@@ -177,46 +181,28 @@ class PriceApi:
         counts only the orders that were placed while the coupon had one.
         """
         coupon = checked_coupon(code, body)
+        key = coupon_key(coupon.code)
 
-        def change(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
             before, after = difference(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
             within = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
-            return Change(target=f"coupons/{coupon.code}", before=before, after=after), [within]
+            writes: list[kvstore.Operation] = [within, kvstore.Put(key, encode(coupon))]
+            if old is not None:  # no process has a new coupon in its cache
+                writes.append(NEW_VERSION)
+            return Change(target=f"coupons/{coupon.code}", before=before, after=after), writes
 
         try:
-            is_new, revision = await self._put(call, coupon_key(coupon.code), coupon, change)
+            previous, revision = await self._audit.update(call.staff, key, plan)
         except kvstore.Refused as refusal:
             if refusal.code != "out_of_range":
                 raise
             detail = f"More than {coupon.limit} orders have the coupon already. To end it, set is_active to false"
             raise field_problem("/limit", "limit_below_uses", detail, problem="limit_below_uses") from None
+        is_new = previous is None
         shown = _coupon_body(coupon, await self._store.get(uses_key(coupon.code)))
         headers = {"ETag": etag(revision)} | ({"Location": f"/v1/coupons/{coupon.code}"} if is_new else {})
         return json_response(encode(shown), 201 if is_new else 200, headers=headers)
-
-    async def _put(
-        self,
-        call: Call,
-        key: bytes,
-        record: StoredTables | StoredCoupon,
-        change_from: Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]],
-    ) -> tuple[bool, int]:
-        """Write a record. `change_from` gets the old one, and returns the change for the audit log and further writes.
-        Return whether the record is new, and its revision. Raises `Problem`: `precondition_failed`, `invalid_token`,
-        `contended`."""
-        by = call.staff
-        for _ in range(PUT_ATTEMPTS):
-            old = await self._store.get(key)
-            check_match(call.request, revision_of(old))
-            change, writes = change_from(old)
-            writes += [kvstore.Put(key, encode(record)), *await self._audit.puts_by(by, change)]
-            if old is not None or key == TABLES_KEY:  # no process has a new coupon in its cache
-                writes.append(NEW_VERSION)
-            result = await self._store.txn([*by.signed_in, kvstore.unchanged(key, revision_of(old))], writes, by.marks)
-            if result.succeeded:
-                return old is None, result.revision
-            by.check(result.ranges)
-        raise Problem("contended", "Somebody else kept changing this: try again")
 
 
 def checked_tables(given: PriceTablesInput) -> PriceTables:

@@ -52,7 +52,7 @@ from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import ID_MAX, Id
-from services.shared.store.records import body_of, encode, read_keys
+from services.shared.store.records import body_of, encode
 
 _WEBP: Final = "image/webp"
 _FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
@@ -187,7 +187,7 @@ class ProductApi:
 
     async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
         shown = [one for one in product.variants if one.is_active or is_staff]
-        levels = await read_keys(self._store, (on_hand_key(one.sku) for one in shown))
+        levels = await self._store.get_many(on_hand_key(one.sku) for one in shown)
         variants = tuple(
             body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)

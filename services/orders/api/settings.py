@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import io
 import secrets
-from collections.abc import Callable
 from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
@@ -37,7 +36,6 @@ from services.contracts.shop import (
     TextName,
     logo_hash,
 )
-from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.resizing import image_of_upload
 from services.orders.checkout.budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
@@ -77,7 +75,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_keys, read_ranges, revision_of
+from services.shared.store.records import body_of, encode, read_ranges, revision_of
 
 _PNG: Final = "image/png"  # some mail programs show no WebP
 _LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
@@ -85,8 +83,6 @@ _TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
-# From the old record: the change for the audit log, and the writes.
-_Plan = Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]]
 
 
 class ShopInput(RequestBody, frozen=True):
@@ -223,7 +219,7 @@ class ShopApi:
         """
         to = checked_email(body.email)
         # The entry in the audit log comes first. So a former admin sends nothing.
-        await self._write(call, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
+        await self._audit.update(call.staff, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
         failure = (await self._try_email(to, body.language))[:_FAILURE_CHARS_MAX]
         result = StoredTestEmail(self._route, now_ms(), failure)
         await self._store.put(TEST_EMAIL_KEY, encode(result))
@@ -244,7 +240,7 @@ class ShopApi:
         new = StoredOwner("" if body.email is None else checked_email(body.email), body.language, body.kinds)
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
-        await self._write(call, OWNER_KEY, lambda _: (change, [write]))
+        await self._audit.update(call.staff, OWNER_KEY, lambda _: (change, [write]))
         return json_response(encode(body_of(OwnerMailsBody, new)))
 
     @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
@@ -265,7 +261,7 @@ class ShopApi:
             stored = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
             return Change(target="shop/unpaid-budget", before=before, after=after), [stored]
 
-        await self._write(call, BUDGET_KEY, plan)
+        await self._audit.update(call.staff, BUDGET_KEY, plan)
         return json_response(encode(new))
 
     @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
@@ -275,7 +271,7 @@ class ShopApi:
         Payments and emails are as the process that answers has them.
         """
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
-            read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
+            self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
             self._survey.read(),
         )
@@ -332,7 +328,7 @@ class ShopApi:
             stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
             return Change(target="shop/identity", before=before, after=after), [stored, *writes]
 
-        old, _ = await self._write(call, IDENTITY_KEY, plan)
+        old, _ = await self._audit.update(call.staff, IDENTITY_KEY, plan)
         shop = replace(shop_in(old), **fields)
         self._known.take(shop)
         return json_response(encode(shop))
@@ -346,21 +342,7 @@ class ShopApi:
             change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
 
-        return (await self._write(call, key, plan))[1]
-
-    async def _write(self, call: Call, key: bytes, plan: _Plan) -> tuple[kvstore.Record | None, int]:
-        """Make a change that depends on one record, with its entry in the audit log. Return the old record, and the new
-        revision. Raises `Problem`: `invalid_token`, `contended`, and those of `plan`."""
-        by = call.staff
-        for _ in range(PUT_ATTEMPTS):
-            old = await self._store.get(key)
-            change, writes = plan(old)
-            writes += await self._audit.puts_by(by, change)
-            result = await self._store.txn([*by.signed_in, kvstore.unchanged(key, revision_of(old))], writes, by.marks)
-            if result.succeeded:
-                return old, result.revision
-            by.check(result.ranges)
-        raise Problem("contended", "Somebody else kept changing this: try again")
+        return (await self._audit.update(call.staff, key, plan))[1]
 
 
 def _taxes_all(tables: StoredTables) -> bool:

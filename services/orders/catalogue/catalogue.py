@@ -24,7 +24,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts import events
 from services.contracts.catalogue.products import AdjustmentBody
-from services.orders.catalogue.categories import PUT_ATTEMPTS, Categories
+from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import ProductInput, product_of
 from services.orders.catalogue.resizing import ResizedImage
 from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
@@ -50,11 +50,11 @@ from services.orders.records.products import (
 )
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import AuditLog, Change, StaffRequest
+from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_keys, read_ranges
+from services.shared.store.records import body_of, encode, read_ranges
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
 _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
@@ -210,7 +210,7 @@ class Catalogue:
         """Return the product's handle if it is free. If staff have not chosen it, a number may make it free."""
         numbers = () if is_chosen else (*range(2, _NUMBERED_MAX + 1), product.id)
         handles = [product.handle, *(f"{product.handle}-{number}" for number in numbers)]
-        for handle, record in zip(handles, await read_keys(self._store, map(handle_key, handles)), strict=True):
+        for handle, record in zip(handles, await self._store.get_many(map(handle_key, handles)), strict=True):
             if record is None or int(record.value) == product.id:  # if it is its own, the product was read too early
                 return handle
         detail = f"Another product has the handle {product.handle}"
@@ -221,7 +221,7 @@ class Catalogue:
         held = {one.sku for one in old.variants} if old else set()
         new = {one.sku: at for at, one in enumerate(product.variants) if one.sku not in held}
         revisions = {}
-        for record in filter(None, await read_keys(self._store, map(item_key, new))):
+        for record in filter(None, await self._store.get_many(map(item_key, new))):
             item = decode_item(record.value)
             if not item.is_removed and item.product_id != product.id:
                 detail = f"The SKU {item.sku} belongs to another product: {item.name}"
@@ -250,7 +250,7 @@ class Catalogue:
 
     async def load(self, skus: list[str]) -> None:
         """Read items into the cache, in one round trip. An item that does not exist is not in the cache then."""
-        for sku, record in zip(skus, await read_keys(self._store, map(item_key, skus)), strict=True):
+        for sku, record in zip(skus, await self._store.get_many(map(item_key, skus)), strict=True):
             if record is None:
                 self._cached.pop(sku, None)
                 continue
@@ -268,7 +268,7 @@ class Catalogue:
         """Return the stock of those items that exist, by SKU and in the given order. It is one read of the store, for
         at most 250 SKUs."""
         kinds = (item_key, on_hand_key, reserved_key, allocated_key)
-        records = await read_keys(self._store, (key_of(sku) for sku in skus for key_of in kinds))
+        records = await self._store.get_many(key_of(sku) for sku in skus for key_of in kinds)
         levels = {}
         for at, sku in enumerate(skus):
             item, *numbers = own = records[at * len(kinds) : (at + 1) * len(kinds)]

@@ -15,7 +15,7 @@ import kvstore
 from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
+from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest, difference
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids
 from services.shared.store.owners import Service
@@ -24,8 +24,6 @@ from services.shared.store.records import encode, revision_of
 VERSION_KEY: Final = b"orders/category-version"
 CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one response lists them
 DEPTH_MAX: Final = 10  # the deepest branch of Shopify's list of categories has 8 levels
-# An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
-PUT_ATTEMPTS: Final = 16
 
 
 class Tree:
@@ -174,15 +172,10 @@ class Categories:
     async def _write(self, tree: Tree, category_id: int, category: Category | None, by: StaffRequest | None) -> bool:
         """Write or delete a category. Return false if the tree has changed meanwhile."""
         compare, operations, change = _transaction(tree, category_id, category)
-        if by is not None:
-            compare += by.signed_in
-            operations += await self._audit.puts_by(by, change)
-        result = await self._store.txn(compare, operations, by.marks if by is not None else ())
+        result = await self._audit.commit(by, change, compare, operations)
         if result.succeeded and result.revision > self._tree.version:  # so an import never reads the tree again
             others = {one.id: one for one in tree.by_id.values() if one.id != category_id}
             self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
-        if not result.succeeded and by is not None:
-            by.check(result.ranges)
         return result.succeeded
 
 

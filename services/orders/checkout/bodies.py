@@ -29,7 +29,7 @@ from services.orders.records.orders import TOTAL_MAX
 from services.orders.records.products import Item, decode_item, item_key, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import body_of, read_keys
+from services.shared.store.records import body_of
 
 _EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
@@ -117,7 +117,7 @@ async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str,
     if not lines:
         return {}
     kinds = (item_key, on_hand_key)
-    found = await read_keys(store, [key_of(line.sku) for line in lines for key_of in kinds])
+    found = await store.get_many([key_of(line.sku) for line in lines for key_of in kinds])
     offers = {}
     for record, number in zip(found[::2], found[1::2], strict=True):
         if record is not None:

@@ -40,7 +40,7 @@ from services.orders.rules import cancellation_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import read_keys, read_values
+from services.shared.store.records import read_values
 
 BUDGET_KEY: Final = b"orders/budget/settings"
 
@@ -75,7 +75,7 @@ class UnpaidBudget:
     async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
         """Return the limits that must hold after an order has got this reservation, by key. Raises `KvError`."""
         skus = [line.sku for line in order.lines if line.is_counted]
-        settings, *numbers = await read_keys(self._store, [BUDGET_KEY, *_stock_keys(skus)])
+        settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
         budget, stocks = budget_in(settings), _stocks(numbers)
         if reservation is Reservation.LARGE:
             return await self._limit_of_large(sum(stocks)) if budget.stock_percent < 100 else {}
@@ -151,7 +151,7 @@ class UnpaidBudget:
                 items = await readable(self._store, [one async for one in self._store.scan(prefix=ITEMS)], decode_item)
                 skus, units = [item.sku for item in items if item.is_active and item.is_counted], 0
                 for at in range(0, len(skus), _PAGE):
-                    units += sum(_stocks(await read_keys(self._store, _stock_keys(skus[at : at + _PAGE]))))
+                    units += sum(_stocks(await self._store.get_many(_stock_keys(skus[at : at + _PAGE]))))
                 self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
         return self._stock
 

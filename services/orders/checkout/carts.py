@@ -10,13 +10,13 @@ Rules
 1. A change compares the revision of the record that it read, so no change is lost. Each one raises `version` by one.
 2. An ordered cart cannot change while its order lives. If the order expires or is cancelled, the cart is active again.
    Its record still says `ordered` until the next change. So `read_cart` also reads the order.
-3. A cart ends `KEPT_S` after its last change, whether it was ordered or not. The record and its two list entries are
-   under one lease, so they end together. Each change puts them under a newer lease.
+3. A cart ends `KEPT_S` after its last change, whether it was ordered or not. The record and its two list entries have
+   the same TTL, and each change writes all of them again.
 4. A line keeps the name that the product had when it was put into the cart. The cart keeps the currency. If the shop
    has changed either of them, the customer must put the product into the cart again before it can be ordered.
 
 To place an order from a cart, call `read_cart`. In the order's transaction compare `stored.unchanged`, and write
-`cart_operations(ordered(stored, order_id), await carts.lease())`.
+`cart_operations(ordered(stored, order_id))`.
 """
 
 from __future__ import annotations
@@ -38,13 +38,10 @@ from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Ids, now_ms
-from services.shared.store.leases import SharedLease
-from services.shared.store.records import encode, read_keys, read_values, write
+from services.shared.store.records import encode, read_values, write
 
 CARTS_MAX: Final = 20  # active carts of a user: one for each device and a few wish lists
 KEPT_S: Final = 30 * 24 * 3600.0
-_LEASE_FILLS_S: Final = 24 * 3600.0
-_RECORDS_EACH: Final = 3
 
 
 class CartLine(LineItem, frozen=True):
@@ -103,10 +100,11 @@ def list_keys(cart: Cart) -> tuple[bytes, bytes]:
     return carts_of(cart.user_id) + end, active_carts_of(cart.user_id) + end
 
 
-def cart_operations(cart: Cart, lease: int) -> list[kvstore.Put | kvstore.Delete]:
+def cart_operations(cart: Cart) -> list[kvstore.Put | kvstore.Delete]:
     """Return the writes of a changed cart and its list entries. The transaction must compare the revision of the cart
     that was read."""
     own, active = list_keys(cart)
+    lease = kvstore.lease_for(KEPT_S)
     return [
         kvstore.Put(cart_key(cart.id), encode(cart), lease=lease),
         kvstore.Put(own, b"", lease=lease),
@@ -158,17 +156,11 @@ class Carts:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._ids = Ids()
-        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S)
-
-    async def lease(self) -> int:
-        """Return a lease for one cart and its list entries."""
-        return await self._lease.take(_RECORDS_EACH)
 
     async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Response:
         """Create an empty cart. `body` makes the body of the response. Raises `Problem` `too_many_carts`."""
         active = active_carts_of(user_id)
         end = kvstore.prefix_end(active)
-        lease = await self.lease()
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             if found and found[0].count >= CARTS_MAX:
@@ -181,7 +173,7 @@ class Carts:
                     kvstore.absent(cart_key(cart.id)),
                     kvstore.Compare(active, kvstore.Target.COUNT, kvstore.Relation.LESS, CARTS_MAX, end),
                 ],
-                success=cart_operations(cart, lease),
+                success=cart_operations(cart),
                 reads=[kvstore.Range(active, end, keys_only=True)],
             )
 
@@ -193,7 +185,7 @@ class Carts:
         page = await page_of(self._store, prefix, query)
         ids = [ID_MAX - int(record.key[len(prefix) :]) for record in page.data]
         carts = await read_values(self._store, map(cart_key, ids), decode_cart)
-        orders = await read_keys(self._store, [order_key(cart.order_id) for cart in carts])
+        orders = await self._store.get_many([order_key(cart.order_id) for cart in carts])
         return page.showing(map(_as_of, carts, orders))
 
     async def put_lines(
@@ -261,7 +253,6 @@ class Carts:
         change: Callable[[Cart], Cart],
     ) -> StoredCart:
         """Change the cart in a transaction. `change` returns the changed cart, or the same object for no change."""
-        lease = await self.lease()
 
         async def body(txn: kvstore.Transaction) -> tuple[StoredCart, kvstore.Transaction]:
             stored = await read_cart(txn, user_id, cart_id)
@@ -273,7 +264,7 @@ class Carts:
                 if found.count >= CARTS_MAX:
                     raise _too_many_carts()
             if cart is not stored.cart:
-                write(txn, cart_operations(cart, lease))
+                write(txn, cart_operations(cart))
             return StoredCart(cart, stored.revision), txn
 
         stored, txn = await self._store.run_transaction(body)

@@ -86,7 +86,6 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
-from services.shared.store.records import read_keys
 from services.shared.store.sessions import session_ended
 from services.shared.telemetry import tracing
 
@@ -170,11 +169,10 @@ class GuestOrderInput(OrderInput, frozen=True):
 
 
 class RequestedLines(Struct, frozen=True):
-    """The lines to order. They come from the request, or from `cart`. `lease` is the new lease of the cart."""
+    """The lines to order. They come from the request, or from `cart`."""
 
     lines: Sequence[OrderLineInput | CartLine]
     cart: StoredCart | None = None
-    lease: int = 0
 
     def pointer(self, position: int, field: str) -> str:
         """Return a JSON pointer to the part of the request that a problem with this line is about."""
@@ -254,7 +252,7 @@ class OrderPlacement:
             unchanged: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
                 order = replace(order, needs_attention=OWN_ORDER)  # staff can make coupons and set prices
-            if found and any(await read_keys(self._store, blocks)):
+            if found and any(await self._store.get_many(blocks)):
                 order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
             else:
                 unchanged += map(kvstore.absent, blocks)
@@ -296,7 +294,7 @@ class OrderPlacement:
             raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")
         if not cart.lines:
             raise field_problem("/cart_id", "cart_empty", "Put something into the cart first", problem="cart_empty")
-        return RequestedLines(cart.lines, stored, await self._carts.lease())
+        return RequestedLines(cart.lines, stored)
 
     async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredItem]:
         """Return the products, and read those that are not cached. Raises `Problem` `unknown_product`."""
@@ -435,7 +433,7 @@ class OrderPlacement:
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
-            success += cart_operations(ordered(requested.cart, order.id), requested.lease)
+            success += cart_operations(ordered(requested.cart, order.id))
         if limits:
             success = bounded(success, limits)
 

@@ -3,7 +3,7 @@ the reputation that also carries its receipts and password resets.
 
 The shop sends at most `Budget.emails_per_hour` of them. An unproved mailbox gets at most `UNPROVED_MAX` of those a day.
 
-| key, after `orders/` | holds nothing: its version is the number of emails. A lease deletes it |
+| key, after `orders/` | holds nothing: its version is the number of emails. It expires after a day |
 |---|---|
 | `budget/emails/{hour}` | of the shop |
 | `mailbox/{pseudonym}/{day}` | to one mailbox |
@@ -20,7 +20,6 @@ from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
 from services.orders.rules.notifications import OrderEmail
 from services.shared.store.ids import now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 
@@ -40,7 +39,6 @@ class EmailBudget:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._lease = SharedLease(store, _DAY_MS / 1000, HOUR_MS / 1000)
 
     async def take(self, order: Order, email: str) -> bool:
         """Count an email about an unpaid order, and return whether it may be sent. Raises `KvError`."""
@@ -49,7 +47,7 @@ class EmailBudget:
         if not order.is_proved:
             mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
             limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNPROVED_MAX
-        lease = await self._lease.take()
+        lease = kvstore.lease_for(_DAY_MS / 1000)
         few = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(few, [kvstore.Put(key, b"", lease=lease) for key in limits])
         if not result.succeeded:

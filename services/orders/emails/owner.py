@@ -30,7 +30,7 @@ from services.orders.rules.payment_rules import REFUND_BY_HAND
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys, revision_of
+from services.shared.store.records import encode, revision_of
 from services.shared.work import jobs
 
 EVERY_S: Final = 2.0
@@ -94,7 +94,7 @@ async def keep_summing_up(store: kvstore.Client) -> None:
 async def sum_up(store: kvstore.Client) -> bool:
     """Collect the news, and write the job of an email if one may go. Return False if the log has more: then call this
     again. Raises `KvError`."""
-    settings, stored = await read_keys(store, (OWNER_KEY, UNSENT_KEY))
+    settings, stored = await store.get_many((OWNER_KEY, UNSENT_KEY))
     if settings is None:
         return True
     kinds = (await personal_data(store, Service.ORDERS).decode(StoredOwner, settings.value)).kinds

@@ -38,7 +38,6 @@ from services.shared.emails.writing import Templates
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import read_keys
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 
@@ -86,7 +85,7 @@ class OrderEmails:
             collected = f"orders/mailbox/{job.arguments['mailbox']}/collected/".encode()
             return [kvstore.Delete(collected, kvstore.prefix_end(collected))]
         order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
-        record, address = await read_keys(self._store, (order_key(order_id), address_key(order_id)))
+        record, address = await self._store.get_many((order_key(order_id), address_key(order_id)))
         contact = await self._contact(address)
         if record is None or address is None or contact is None:
             return []

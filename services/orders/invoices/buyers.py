@@ -17,7 +17,7 @@ from services.orders.records.invoices import Buyer, buyer_key
 from services.orders.records.orders import ShipTo, address_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import body_of, read_keys, revision_of
+from services.shared.store.records import body_of, revision_of
 from services.shared.store.sealing import Unreadable
 
 _NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # so that a later address changes no document
@@ -27,7 +27,7 @@ log = structlog.get_logger("services.orders")
 
 async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> PostalAddress | None:
     """Return the buyer of an order's documents of this edition, or None if they have none, or no longer have one."""
-    kept, address = await read_keys(store, (buyer_key(order_id, edition), address_key(order_id)))
+    kept, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
     personal = personal_data(store, Service.ORDERS)
     if kept is not None:
         buyer = await personal.decode(Buyer, kept.value)

@@ -49,7 +49,7 @@ from services.orders.records.invoices import (
 from services.orders.records.orders import decode_order, decode_refund, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
+from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
 from services.shared.work import jobs
 
 FAILED_JOB: Final = "failed-documents"  # its subject is the id of an order, or 0 for causes that cannot be read
@@ -83,7 +83,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     causes = await readable(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("refund", cause.order_id, cause.refund) for cause in causes if cause.refund)
-    found = {record.key: record.value for record in await read_keys(store, keys) if record is not None}
+    found = {record.key: record.value for record in await store.get_many(keys) if record is not None}
     earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
     def documented(cause: Cause, counter: Counter) -> StoredDocument:
@@ -169,7 +169,7 @@ async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[
     found = await read_ranges(store, [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in prefixes])
     keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in found for record in records]
     summaries: dict[int, list[Summary]] = {order_id: [] for order_id in order_ids}
-    for summary in await readable(store, await read_keys(store, keys), decode_summary):
+    for summary in await readable(store, await store.get_many(keys), decode_summary):
         summaries[summary.order_id].append(Summary(*astuple(summary)))
     return summaries
 

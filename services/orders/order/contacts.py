@@ -32,7 +32,7 @@ from services.shared.http.client_addresses import counted_address
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
-from services.shared.store.records import read_keys, record_of
+from services.shared.store.records import record_of
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
@@ -48,7 +48,7 @@ async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict
     """Return the contacts of those of these orders that have one, in the same sequence."""
     personal = personal_data(store, Service.ORDERS)
     contacts = {}
-    for order_id, record in zip(order_ids, await read_keys(store, map(address_key, order_ids)), strict=True):
+    for order_id, record in zip(order_ids, await store.get_many(map(address_key, order_ids)), strict=True):
         try:
             if record is not None:
                 contacts[order_id] = contact_body(order_id, await personal.decode(ShipTo, record.value))

@@ -36,7 +36,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
 # An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
@@ -90,7 +90,7 @@ class OrderStore:
         """Return the body of one refund, shipment or return of an order that the caller may read, and its
         revision. Raises `Problem` `not_found`."""
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
-        order, part = await read_keys(self._store, keys)
+        order, part = await self._store.get_many(keys)
         if order is None or not may_see(caller, decode_order(order.value).user_id):
             raise no_order()
         found = part and DECODERS[kind](part.value)

@@ -13,14 +13,12 @@ from services.orders.records.damage import DAMAGED, readable, report_damage
 from services.orders.records.orders import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.shared.store.ids import now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 from services.shared.work import jobs
 
 # Providers send a webhook again for up to three days. A month also helps to find out later what was received.
 INBOX_KEPT_S: Final = 30 * 24 * 3600.0
-_INBOX_LEASE_FILLS_S: Final = 24 * 3600.0
 
 
 class Inbox:
@@ -29,7 +27,6 @@ class Inbox:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._orders = OrderStore(store)
-        self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
 
     async def take(self, provider: str, event: WebhookEvent) -> None:
         """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
@@ -41,9 +38,7 @@ class Inbox:
         is_refund = name is Operation.REFUND
         number = count if is_refund else attempt
         key = inbox_key(provider, event.id)
-        mark, part = await read_keys(
-            self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
-        )
+        mark, part = await self._store.get_many((key, part_key("refund" if is_refund else "payment", order_id, number)))
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
         for refund in await readable(self._store, [part] if is_refund else [], decode_refund):
             kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
@@ -64,5 +59,7 @@ class Inbox:
         if part is None and await self._store.get(part_key("payment", order_id, attempt)) is None:
             about: dict[str, Any] = {"provider": provider, "key": payment_key(event.key), "charge": event.charge_id}
             job = jobs.put(Service.ORDERS, UNKNOWN_PAYMENT_JOB, subject, **about)
-        received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
+        received = kvstore.Put(
+            key, encode(InboxMark(event.kind, event.key, now_ms())), lease=kvstore.lease_for(INBOX_KEPT_S)
+        )
         await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

@@ -28,7 +28,6 @@ from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.orders.rules.draft import PAYMENT_JOB, payment_subject
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import read_keys
 from services.shared.work import jobs
 
 RECONCILE_JOB: Final = "reconcile"
@@ -68,7 +67,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     orders = STATE_INDEX + state.encode() + b"/"
     page = await store.range(orders + after.encode(), kvstore.prefix_end(orders), limit=PAGE, keys_only=True)
     places = [record.key[len(orders) :] for record in page.records]
-    records = await read_keys(store, (order_key(ID_MAX - int(place)) for place in places))
+    records = await store.get_many(order_key(ID_MAX - int(place)) for place in places)
     read = await readable(store, records, decode_order)
     recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
     # `is_regular`: if the provider is unavailable, the payment's job is dropped. Otherwise there would be a waiting job

@@ -4,7 +4,7 @@ A restore loses the orders and payments since the backup, and the provider keeps
 its next event (`inbox.py`), and by one pass through the providers' books after each restore (`records/restores.py`).
 
 `orders/unknown-payment/{order}/{attempt}` has an `UnknownPaymentBody`. It goes when an event says that the money went
-back, and otherwise with its lease. The list leaves it out if the shop has learnt of the payment since.
+back, and otherwise when its TTL expires. The list leaves it out if the shop has learnt of the payment since.
 """
 
 from __future__ import annotations
@@ -36,9 +36,8 @@ from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, rea
 from services.orders.rules.draft import PAYMENT_JOB, payment_subject
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.store.ids import first_id, order_number
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 from services.shared.work import jobs
 
 UNKNOWN_PAYMENT_JOB: Final = "unknown-payment"  # its arguments are `provider`, `key` and `charge`
@@ -57,7 +56,6 @@ class UnknownPayments:
         self._store = store
         self._providers = providers
         self._paces = paces
-        self._lease = SharedLease(store, _KEPT_S, _DAY_S)
 
     async def look_up(self, run: JobRun) -> None:
         """Ask the provider about the payment that an event has named."""
@@ -119,7 +117,7 @@ class UnknownPayments:
     async def _compare(self, provider: str, entries: Sequence[ChargeEntry]) -> list[kvstore.Operation]:
         """Return the writes for these charges. If money of a known payment went back unnoticed, it is reconciled."""
         numbers = [parts_of_key(entry.key)[:2] for entry in entries]
-        known = await read_keys(self._store, [part_key("payment", *one) for one in numbers])
+        known = await self._store.get_many([part_key("payment", *one) for one in numbers])
         writes: dict[tuple[int, int], kvstore.Operation] = {}
         for (order_id, attempt), entry, record in zip(numbers, entries, known, strict=True):
             charge, key = entry.charge, b"%b%016d/%06d" % (UNKNOWN_PAYMENTS, order_id, attempt)
@@ -129,7 +127,7 @@ class UnknownPayments:
             if record is None and amount > 0:
                 number = order_number(order_id)
                 body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
-                write = kvstore.Put(key, encode(body), lease=await self._lease.take())
+                write = kvstore.Put(key, encode(body), lease=kvstore.lease_for(_KEPT_S))
                 await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
             for payment in await readable(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
@@ -148,5 +146,5 @@ async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[Unkn
     """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
     page = await page_of(store, UNKNOWN_PAYMENTS, query, reverse=True)
     found = await readable(store, page.data, decode_unknown)
-    known = await read_keys(store, [part_key("payment", one.order_id, one.attempt) for one in found])
+    known = await store.get_many([part_key("payment", one.order_id, one.attempt) for one in found])
     return page.showing(one for one, record in zip(found, known, strict=True) if record is None)

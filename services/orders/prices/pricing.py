@@ -30,7 +30,7 @@ from services.shared.http.client_addresses import counted_address
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import read_keys, revision_of
+from services.shared.store.records import revision_of
 
 Code = Annotated[
     str,
@@ -91,9 +91,9 @@ class Pricing:
         keys = [VERSION_KEY]
         if code:
             keys += [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)]
-        version, *found = await read_keys(self._store, keys)
+        version, *found = await self._store.get_many(keys)
         if revision_of(version) != self._plain.tables.version:
-            stored, invoicing, version, *found = await read_keys(self._store, [TABLES_KEY, SETTINGS_KEY, *keys])
+            stored, invoicing, version, *found = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
             if revision_of(version) != self._plain.tables.version:  # many requests may have read it at once
                 given = PriceTables() if stored is None else decode_tables(stored.value)
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on

@@ -19,7 +19,7 @@ from services.orders.prices.terms import Tables
 from services.orders.records.products import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import read_keys, revision_of
+from services.shared.store.records import revision_of
 
 _OBSTACLES_MAX: Final = 50  # a file may give each row a tax class of its own. Further ones are counted without a value
 _PAGE_ITEMS: Final = 500  # a process that serves customers pauses for no more than these
@@ -99,7 +99,7 @@ class ShopSurvey:
         surveyor, start = Surveyor(tables, Survey(), self._can_pay), ITEMS
         while records := (await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)).records:
             items = [item for item in (decode_item(one.value) for one in records) if not item.is_removed]
-            levels = await read_keys(self._store, [on_hand_key(item.sku) for item in items])
+            levels = await self._store.get_many([on_hand_key(item.sku) for item in items])
             for item, level in zip(items, levels, strict=True):
                 surveyor.add(item, int(level.value) if level else 0)
             start = records[-1].key + b"\0"

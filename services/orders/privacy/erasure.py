@@ -47,7 +47,7 @@ from services.shared.api.audit_api import AuditPages
 from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import read_keys, read_values
+from services.shared.store.records import read_values
 from services.shared.work import jobs
 
 # The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
@@ -131,7 +131,7 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
         if not ids:
             break
         await forget_notes(store, ids)
-        for order_id, record in zip(ids, await read_keys(store, map(order_key, ids)), strict=True):
+        for order_id, record in zip(ids, await store.get_many(map(order_key, ids)), strict=True):
             try:
                 if record is not None:
                     some_left |= await _mark(store, orders, decode_order(record.value), by_ms, is_last=is_last)

@@ -19,7 +19,7 @@ import kvstore
 from services.contracts.shop import Alarm
 from services.orders.records.settings import StoredAlert, alert_key, decode_alert
 from services.shared.store.ids import now_ms
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 
 __all__ = ["Alarm", "raise_alert", "recent_alerts"]
 
@@ -47,6 +47,6 @@ async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
 
 async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
     """Return the alarms of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
-    records = zip(Alarm, await read_keys(store, map(alert_key, Alarm)), strict=True)
+    records = zip(Alarm, await store.get_many(map(alert_key, Alarm)), strict=True)
     raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
     return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}

@@ -18,7 +18,7 @@
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/budget.py` |
-| `inbox/{provider}/{event}` | `InboxMark`, under a lease |
+| `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
 
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six

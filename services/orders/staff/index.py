@@ -60,7 +60,7 @@ from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
-from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
+from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
 from services.shared.store.sealing import Personal
 
 BLOCKS: Final = b"orders/order-index/"
@@ -364,7 +364,7 @@ class OrderIndex:
     async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
         """Return the entries of these orders. If an order changes meanwhile, a later event names it again."""
         orders = await read_values(self._store, map(order_key, ids), decode_order)
-        addresses = await read_keys(self._store, [address_key(order.id) for order in orders])
+        addresses = await self._store.get_many([address_key(order.id) for order in orders])
         marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
 
         for order in orders:
@@ -385,7 +385,7 @@ class OrderIndex:
                 marks[payment.order_id] |= BITS[WaitsFor.TRANSFER]
 
         waits = [(wait, order.id) for order in orders if order.returns for wait in ReturnWait]
-        found = await read_keys(self._store, [open_return_key(*one) for one in waits])
+        found = await self._store.get_many([open_return_key(*one) for one in waits])
         for (wait, order_id), record in zip(waits, found, strict=True):
             if record is not None:
                 marks[order_id] |= BITS[_OF_RETURNS[wait]]

@@ -40,7 +40,6 @@ from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.ids import ID_MAX, Moment, parse_order_number
-from services.shared.store.records import read_keys
 
 NUMBER_CHARS_MAX: Final = 40
 _INVOICE: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")
@@ -245,7 +244,7 @@ class OrderSearch:
         is_full = False
         while looked_at < len(found.ids) and not is_full:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
-            for record in await read_keys(self._store, map(order_key, found.ids[looked_at : looked_at + size])):
+            for record in await self._store.get_many(map(order_key, found.ids[looked_at : looked_at + size])):
                 looked_at += 1
                 if not (read := await readable(self._store, [record], decode_order)):  # or no order has this number
                     continue

@@ -41,7 +41,7 @@ from services.shared.store.audit_log import (
 from services.shared.store.ids import ID_MAX, Moment, Timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import body_of, encode, read_keys
+from services.shared.store.records import body_of, encode
 from services.shared.store.sealing import Unreadable
 
 # Candidates that are read for one page, if the index alone cannot decide.
@@ -158,7 +158,7 @@ class AuditPages:
     async def entries(self, names: Sequence[bytes]) -> list[AuditEntry | None]:
         """Return the entry of each name (`name_of`), or None if there is none. Takes at most a hundred names."""
         prefix = entries_of(self._service)
-        found = await read_keys(self._store, (prefix + name for name in names if _NAME.fullmatch(name)))
+        found = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
         values = {record.key[len(prefix) :]: record.value for record in found if record is not None}
         return [_entry_of(name, values[name]) if name in values else None for name in names]
 
@@ -176,7 +176,7 @@ class AuditPages:
 
     async def _origins(self, entries: Sequence[AuditEntry]) -> list[EntryOrigin]:
         """Return where each entry came from. That is blank if the record was deleted or replaced."""
-        found = await read_keys(self._store, (origins_of(self._service) + name_of(entry) for entry in entries))
+        found = await self._store.get_many(origins_of(self._service) + name_of(entry) for entry in entries)
         values = {
             name_of(entry): record.value
             for entry, record in zip(entries, found, strict=True)

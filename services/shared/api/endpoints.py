@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from functools import cache, partial
@@ -48,7 +47,6 @@ from services.shared.problems import PROBLEMS, Problem, parameter_problem
 from services.shared.store.audit_log import StaffRequest
 from services.shared.store.idempotency import Idempotency, IdempotentRequest, Response
 from services.shared.store.ids import Id, parse_id
-from services.shared.store.leases import forget_lost
 from services.shared.store.sealing import SEALED_TEXT
 
 log = structlog.get_logger("services")
@@ -176,7 +174,7 @@ _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency
 class Call:
     """One request to an endpoint, checked."""
 
-    __slots__ = ("_allowance", "_caller", "_command", "_counted", "is_repeated", "request", "staff_if_any")
+    __slots__ = ("_allowance", "_caller", "_command", "_counted", "request", "staff_if_any")
 
     def __init__(self, request: web.Request, allowance: Allowance | None = None) -> None:
         self.request = request
@@ -186,7 +184,6 @@ class Call:
         self._command: IdempotentRequest | None = None
         self.staff_if_any: StaffRequest | None = None
         """The request as one of staff, or None if the caller is a customer or nobody."""
-        self.is_repeated = False  # a handler runs again, once, if its lease was gone
 
     @property
     def caller(self) -> Caller:
@@ -361,28 +358,19 @@ class Api:
                 require_match(request)
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
-            while True:
-                began_s = time.monotonic()
-                try:
-                    if declared.idempotent:
-                        canonical = _filled(declared.path, arguments) if path_readers else declared.path
-                        user_id = 0 if anyone else call.caller.user_id
-                        scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
-                        call._command = await commands.new(
-                            scope, body, request.path, request[NOTES].request_id, call.staff_if_any
-                        )
-                        if has_condition:
-                            call._command.check_match = partial(check_match, request)
-                    answered = await handler(call, **arguments)
-                    if not isinstance(answered, Response):
-                        return answered
-                    if allowance is not None and not answered.is_repeated:
-                        call.count_bytes(len(answered.body))
-                    return command_response(answered)
-                except kvstore.Refused as refusal:
-                    if call.is_repeated or not forget_lost(refusal, began_s):
-                        raise
-                call.is_repeated = True
+            if declared.idempotent:
+                canonical = _filled(declared.path, arguments) if path_readers else declared.path
+                user_id = 0 if anyone else call.caller.user_id
+                scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
+                call._command = commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
+                if has_condition:
+                    call._command.check_match = partial(check_match, request)
+            answered = await handler(call, **arguments)
+            if not isinstance(answered, Response):
+                return answered
+            if allowance is not None and not answered.is_repeated:
+                call.count_bytes(len(answered.body))
+            return command_response(answered)
 
         async def watched(request: web.Request) -> web.StreamResponse:
             try:

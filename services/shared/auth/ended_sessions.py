@@ -8,7 +8,7 @@
 | `signed-out-before/{seconds, 16 digits}` | empty. The same, for all tokens from before that time |
 
 Each service has its own list. The user service writes it when it ends a session, and the order service when it gets the
-event. A lease deletes the keys when the last token has expired. Every process that verifies tokens keeps a copy.
+event. The keys expire after the last token. Every process that verifies tokens keeps a copy.
 It reads the new keys every `POLL_EVERY_S`. So there is one small read every few seconds, and not one for each request.
 
 The time in a key comes from the clock of the process that ended the session. If that clock or the own one is wrong, the
@@ -28,7 +28,6 @@ from typing import Final
 
 import kvstore
 from services.shared.store.ids import now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.sessions import all_signed_out_key, signed_out_key
 
@@ -37,7 +36,6 @@ AGE_MAX_S: Final = 10.0
 ALL_EVERY_S: Final = 60.0
 # The clocks of two machines may differ by this much, and a key may be committed a little later than its time.
 _CLOCKS_DIFFER_MS: Final = 60_000
-_LEASE_FILLS_S: Final = 300.0
 _ALL: Final = "*"
 
 
@@ -60,8 +58,8 @@ class EndedSessions:
         self.issued_since_s = 0
         """Tokens that were issued before this time are refused, in seconds since 1970."""
         self._store = store
-        self._lease = SharedLease(store, kept_s, _LEASE_FILLS_S)
         self._kept_s = kept_s
+        self._ttl = kvstore.lease_for(kept_s + _CLOCKS_DIFFER_MS / 1000)
         self._clock_s = clock_s
         self._ended: dict[str, float] = {}  # each with the time at which it was last seen, by `clock_s`
         self._loaded_at_s = self._loaded_all_at_s = float("-inf")
@@ -79,17 +77,17 @@ class EndedSessions:
             await self._load()
         return session_id in self._ended
 
-    async def marks(self, session_ids: Collection[str]) -> list[kvstore.Put]:
+    def marks(self, session_ids: Collection[str]) -> list[kvstore.Put]:
         """Return the writes that end these sessions. Call `learn` after their transaction."""
-        lease, now = await self._lease.take(2 * len(session_ids)), now_ms()
+        now = now_ms()
         pairs = ((ended_key(self.service, one, now), signed_out_key(self.service, one)) for one in session_ids)
-        return [kvstore.Put(key, b"", lease=lease) for keys in pairs for key in keys]
+        return [kvstore.Put(key, b"", lease=self._ttl) for keys in pairs for key in keys]
 
-    async def marks_of_all(self, issued_before_s: int) -> list[kvstore.Put]:
+    def marks_of_all(self, issued_before_s: int) -> list[kvstore.Put]:
         """Return the writes that refuse all tokens from before a time. Call `learn_all` after their transaction."""
         listed = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
-        keys, lease = (listed, all_signed_out_key(self.service, issued_before_s)), await self._lease.take(2)
-        return [kvstore.Put(key, b"", lease=lease) for key in keys]
+        keys = (listed, all_signed_out_key(self.service, issued_before_s))
+        return [kvstore.Put(key, b"", lease=self._ttl) for key in keys]
 
     def learn_all(self, issued_before_s: int) -> None:
         """Refuse all tokens that were issued before a time, in seconds since 1970."""

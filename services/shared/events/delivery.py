@@ -38,7 +38,7 @@ from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_s
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import from_reserve
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys, revision_of
+from services.shared.store.records import encode, revision_of
 from services.shared.work import jobs
 from services.shared.work.jobs import DELIVER_JOB, FORGET_SUBSCRIBER_JOB
 from services.shared.work.worker import PAUSE_S, Handler, Worker
@@ -201,7 +201,7 @@ class Delivery:
     ) -> None:
         name = run.job.subject
         keys = SubscriberKeys(self._service, name)
-        subscribed, stored = await read_keys(self._store, (keys.subscription, keys.progress))
+        subscribed, stored = await self._store.get_many((keys.subscription, keys.progress))
         progress = _progress_in(stored)
         outcome: Outcome
         if subscribed is not None:

@@ -34,7 +34,7 @@ from services.shared.events.envelope import UNREADABLE_TYPE, Event, sequence_of
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 from services.shared.telemetry.tracing import recorded
 
 # Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
@@ -169,7 +169,7 @@ class EventLog:
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
         """Return whether the log has an event, or has put it aside."""
         place = sequence_of(event_id).rpartition("-")[0].encode()
-        found = await read_keys(store, (self._lasting + place, self.prefix + place))
+        found = await store.get_many((self._lasting + place, self.prefix + place))
         return any(event.id == event_id for record in filter(None, found) for event in self.events_of(record))
 
     async def resume(self, store: kvstore.Client, event_id: str, limit: int, types: Collection[str] = ()) -> Batch:

@@ -43,7 +43,7 @@ from services.shared.store.audit_log import Change
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import body_of, encode, read_keys
+from services.shared.store.records import body_of, encode
 from services.shared.work import jobs
 
 # Each may keep one of a worker's 32 places busy, and each reads the whole log.
@@ -166,7 +166,7 @@ class Subscriptions:
         """Return a page of the subscriptions, the oldest first."""
         page = await page_of(self._store, subscriptions_of(self._service), query)
         found = [outline_subscription(record.value) for record in page.data]
-        progresses = await read_keys(self._store, (SubscriberKeys(self._service, one.id).progress for one in found))
+        progresses = await self._store.get_many(SubscriberKeys(self._service, one.id).progress for one in found)
         pairs = zip(found, progresses, strict=True)
         return page.showing([await self._body(one, decode_progress(its.value)) for one, its in pairs if its])
 
@@ -296,7 +296,7 @@ class Subscriptions:
 
     async def _stored(self, number: int) -> _Stored:
         keys = SubscriberKeys(self._service, number)
-        found, progress = await read_keys(self._store, (keys.subscription, keys.progress))
+        found, progress = await self._store.get_many((keys.subscription, keys.progress))
         if found is None or progress is None:
             raise Problem("not_found", "There is no such subscription")
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))

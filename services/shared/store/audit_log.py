@@ -13,13 +13,12 @@ Each service has its own log, and serves it (`services/shared/api/audit_api.py`)
 | `audit-origin/{inverted time}/{id}` | `EntryOrigin`: the personal data of an entry |
 
 **Nobody removes an entry.** Below `audit/`, the access keys of a service may only create records
-(`services/admin/rights.py`). Old entries expire with a lease. The store takes a lease there only if it lasts for
-`KEPT_S`, and these keys cannot revoke it.
+(`services/admin/rights.py`). Entries expire after `KEPT_S`, and the store rejects a shorter TTL there.
 
 **The work of staff.** Each command of an account with the role staff or admin has an entry. `idempotency.py` writes it,
 so endpoints do nothing for that. Also the orders that staff place for themselves have one: somebody who sets a price to
-0 and buys at it is seen in one place. Changes that are not commands call `puts_by`, and a look at customers' data calls
-`record_view`. All of them take effect only while the sender is signed in (`sessions.py`).
+0 and buys at it is seen in one place. Changes that are not commands call `update` or `commit`, and a look at customers'
+data calls `record_view`. All of them take effect only while the sender is signed in (`sessions.py`).
 
 An entry of this kind is found by the things that it is about: `staff/7` did it, to `orders/12`, which belongs to
 `users/17`.
@@ -38,7 +37,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Annotated, Any, Final
 
@@ -46,17 +44,18 @@ import msgspec
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import encode
+from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import Personal
 from services.shared.store.sessions import marks_against, session_ended
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
+# An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
+PUT_ATTEMPTS: Final = 16
 TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
-_LEASE_FILLS_S: Final = 24 * 3600.0
 LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
 
 _UserId = Annotated[int, Meta(ge=0, le=ID_MAX)]
@@ -146,6 +145,8 @@ class Change(Struct, frozen=True):
 
 
 NO_CHANGE: Final = Change()
+# Takes the current record, or None. Returns the change for the audit log, and the writes.
+Plan = Callable[[kvstore.Record | None], tuple[Change, Sequence[kvstore.Operation]]]
 
 
 def difference(before: object | None, after: object, names: Collection[str]) -> tuple[Fields, Fields]:
@@ -171,8 +172,6 @@ class AuditLog:
         self._service = service
         self._personal = personal_data(store, service)
         self._clock_ms = clock_ms
-        # The store refuses a lease that has got too short. So its age must also grow while this machine sleeps.
-        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, time.time)
 
     async def puts(
         self,
@@ -205,6 +204,34 @@ class AuditLog:
         )
         return await self._puts(entry, staff.origin, SHOP, _about_all(self._service, entry, change.customers))
 
+    async def commit(
+        self,
+        staff: StaffRequest | None,
+        change: Change,
+        compare: Sequence[kvstore.Compare],
+        writes: Sequence[kvstore.Operation],
+    ) -> kvstore.TxnResult:
+        """Run one transaction together with its audit entry, and return its result. Without `staff`, no entry is
+        written. Raises `Problem` `invalid_token` if the session has been revoked."""
+        if staff is None:
+            return await self._store.txn(compare, writes)
+        entry = await self.puts_by(staff, change)
+        result = await self._store.txn([*staff.signed_in, *compare], [*writes, *entry], staff.marks)
+        if not result.succeeded:
+            staff.check(result.ranges)
+        return result
+
+    async def update(self, staff: StaffRequest, key: bytes, plan: Plan) -> tuple[kvstore.Record | None, int]:
+        """Compare-and-set with an audit entry: read `key`, commit the writes that `plan` returns, and retry if the
+        record has changed meanwhile. Return the previous record and the new revision. Raises `Problem`:
+        `invalid_token`, `contended`, and those of `plan`."""
+        for _ in range(PUT_ATTEMPTS):
+            old = await self._store.get(key)
+            change, writes = plan(old)
+            if result := await self.commit(staff, change, [kvstore.unchanged(key, revision_of(old))], writes):
+                return old, result.revision
+        raise Problem("contended", "Somebody else kept changing this: try again")
+
     async def append(self, action: str, origin: Origin, subject: int, *, actor: int | None = None) -> None:
         """Write an entry about an account in a transaction of its own."""
         await self._store.txn(success=await self.puts(action, origin, subject, actor=actor))
@@ -226,7 +253,7 @@ class AuditLog:
         came_from = EntryOrigin(origin.address, origin.user_agent)
         sealed = await self._personal.encode(came_from, owner)
         value = encode(msgspec.structs.replace(entry, origin_hash=hash_of(sealed)))
-        name, lease = name_of(entry), await self._lease.take(2 + len(indexes))
+        name, lease = name_of(entry), kvstore.lease_for(KEPT_S)
         return [
             kvstore.Put(entries_of(self._service) + name, value, lease=lease),
             kvstore.Put(origins_of(self._service) + name, sealed, lease=lease),

@@ -17,8 +17,7 @@ Rules:
    copy of the request that is late on the network could place an order after its sender was told that it was refused. A
    refusal that depends on the body alone comes before `run` and is not stored: the next copy gets the same one. A
    refusal that is worth a retry (503) is not stored either.
-3. A record is kept for at least `KEPT_S`. Then it ends with its lease. Many records share a lease, because a lease for
-   each would cost the store as much as the command.
+3. A record expires after `KEPT_S`.
 4. If a response has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
    some as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
 5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
@@ -30,7 +29,6 @@ Rules:
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -41,14 +39,13 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, AuditLog, Change, StaffRequest
 from services.shared.store.ids import now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 
 KEPT_S: Final = 24 * 3600.0
-_LEASE_FILLS_S: Final = 3600.0
+_TTL: Final = kvstore.lease_for(KEPT_S)
 # An attempt fails only if another request changed one of its few records in the milliseconds since they were read.
 _ATTEMPTS_MAX: Final = 16
 
@@ -114,13 +111,12 @@ class IdempotentRequest:
     """One command of one caller. If it is refused, the problem names `path` and `request_id`. `staff` is None if a
     customer sent it."""
 
-    __slots__ = ("_audit", "_digest", "_lease", "_path", "_personal", "_request_id", "check_match", "key", "staff")
+    __slots__ = ("_audit", "_digest", "_path", "_personal", "_request_id", "check_match", "key", "staff")
 
     def __init__(
         self,
         key: bytes,
         digest: str,
-        lease: int,
         path: str,
         request_id: str,
         staff: StaffRequest | None,
@@ -133,7 +129,6 @@ class IdempotentRequest:
         """If the endpoint offers `If-Match`, this is `etags.check_match` for the request."""
         self._audit = audit
         self._digest = digest
-        self._lease = lease
         self._path = path
         self._personal = personal
         self._request_id = request_id
@@ -193,7 +188,7 @@ class IdempotentRequest:
         else:
             body = await self._personal.seal_json(response.body) if response.is_personal else response.body
             record = RequestRecord(await self._fingerprint(), response.status, response.location, Raw(body), now_ms())
-        return kvstore.Put(self.key, encode(record), lease=self._lease)
+        return kvstore.Put(self.key, encode(record), lease=_TTL)
 
     async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Response:
         stored = _decode(record.value)
@@ -216,19 +211,18 @@ def responses_of(service: Service) -> bytes:
 
 
 class Idempotency:
-    """Makes commands from requests, and keeps their records under leases. One per process."""
+    """Makes commands from requests. One per process."""
 
-    def __init__(self, store: kvstore.Client, service: Service, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._responses = responses_of(service)
-        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, clock_s)
         self._audit = AuditLog(store, service)
         self._personal = personal_data(store, service)
 
-    async def new(
+    def new(
         self, scope: str, body: Struct | None, path: str, request_id: str, staff: StaffRequest | None = None
     ) -> IdempotentRequest:
         """Return the command that `scope` names. The scope is the caller, the method and path, and the client's key. If
         the caller has the role staff or admin, give `staff`."""
         digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
-        key, lease = self._responses + scope.encode(), await self._lease.take()
-        return IdempotentRequest(key, digest, lease, path, request_id, staff, self._audit, self._personal)
+        key = self._responses + scope.encode()
+        return IdempotentRequest(key, digest, path, request_id, staff, self._audit, self._personal)

@@ -48,15 +48,9 @@ def revision_of(record: kvstore.Record | None) -> int:
     return record.mod_revision if record is not None else 0
 
 
-async def read_keys(store: kvstore.Client, keys: Iterable[bytes]) -> list[kvstore.Record | None]:
-    """Return the record of each key, or None if there is none. They are read as `read_ranges` does."""
-    ranges = [kvstore.Range(key) for key in keys]
-    return [found[0] if found else None for found in await read_ranges(store, ranges)]
-
-
 async def read_values(store: kvstore.Client, keys: Iterable[bytes], decode: Callable[[bytes], T]) -> list[T]:
     """Return the decoded values of those keys that exist."""
-    return [decode(record.value) for record in await read_keys(store, keys) if record is not None]
+    return [decode(record.value) for record in await store.get_many(keys) if record is not None]
 
 
 def write(txn: kvstore.Transaction, operations: Iterable[kvstore.Put | kvstore.Delete]) -> None:

@@ -16,22 +16,21 @@ STORE_FULL: Final = "store_full"
 # all clients asked every second, they would only add load.
 _FULL_RETRY_AFTER_S: Final = 30
 
-# The code of each refusal that `is_passing`, and the code of the problem.
+# The code of each transient refusal, and the code of the problem.
 _PASSING: Final = {
     "conflict": "contended",
     "revision_compacted": "contended",  # a request that reads in parts was too slow
     "quota_exceeded": STORE_FULL,
     "too_many_leases": STORE_FULL,
+    "lease_full": "store_unavailable",  # too many records expire at the same time
     "too_many_sessions": "store_unavailable",
     "wrong_cluster": "store_unavailable",  # until the right cluster is back, or a person agrees to this one
 }
-# A request or a job that meets a lost lease is tried again with new ones (`leases.py`). Here, that has failed as well.
-_OF_LEASES: Final = dict.fromkeys(("lease_not_found", "lease_full"), "store_unavailable")
 
 
 def problem_of(refusal: kvstore.Refused) -> Problem | None:
     """Return the 503 for a refusal that passes. Return None for any other one: then the mistake is ours."""
-    code = {**_PASSING, **_OF_LEASES}.get(refusal.code)
+    code = _PASSING.get(refusal.code)
     if code == STORE_FULL:
         return full_store("The store takes no new records now. Nothing has changed; try again later")
     return Problem(code, "The store cannot do this now. Nothing has changed; try again") if code is not None else None

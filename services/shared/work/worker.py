@@ -7,9 +7,7 @@ A handler runs in the trace of the request that caused its job. Its log lines an
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from typing import Any, Final
 
 import structlog
@@ -18,7 +16,6 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from kvstore import Ending, JobRun
 from services.shared.serving.runner import GRACE_S
-from services.shared.store.leases import forget_lost
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
 
@@ -42,7 +39,7 @@ class Worker(kvstore.Worker):
         **options: Any,
     ) -> None:
         options.setdefault("stop_s", GRACE_S)
-        super().__init__(store, queue, {kind: partial(_handle, one) for kind, one in handlers.items()}, **options)
+        super().__init__(store, queue, handlers, **options)
         tracing.trace_store(store)
         self._metrics = metrics or WorkMetrics(CollectorRegistry(), ())
         self._metrics.follow(self)
@@ -92,12 +89,3 @@ class Worker(kvstore.Worker):
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         log.log(level, text, **fields, **({} if error is None else {"exc_info": error}))
-
-
-async def _handle(handler: Handler, run: JobRun) -> None:
-    began_s = time.monotonic()
-    try:
-        await handler(run)
-    except kvstore.Refused as refused:
-        forget_lost(refused, began_s)  # if a shared lease is gone, the next attempt gets a new one
-        raise

@@ -28,7 +28,7 @@ from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import read_keys, write
+from services.shared.store.records import write
 from services.shared.store.sealing import Unreadable
 from services.users.accounts.accounts import move_role
 from services.users.audit_log import Action
@@ -88,7 +88,7 @@ class Administration:
 
     async def _accounts(self, ids: list[int]) -> list[User]:
         """Return these accounts, without those that were erased meanwhile, and without damaged ones."""
-        values = [record.value for record in await read_keys(self._store, map(user_key, ids)) if record is not None]
+        values = [record.value for record in await self._store.get_many(map(user_key, ids)) if record is not None]
         try:
             users = await personal_data(self._store, Service.USERS).decode_all(User, values)
         except (msgspec.DecodeError, UnicodeDecodeError, Unreadable):

@@ -14,7 +14,6 @@ belong to a stranger if its owner mistypes the new email.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 import msgspec
 
@@ -24,7 +23,6 @@ from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import parse_id
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of, write
@@ -73,8 +71,6 @@ from services.users.throttle import (
     reset_name,
 )
 
-_LEASE_FILLS_S: Final = 1800.0
-
 
 class Recovery:
     """Sends tokens by email, and carries out what they allow. Make one per process."""
@@ -98,7 +94,6 @@ class Recovery:
         self._throttle = throttle
         self._audit = audit
         self._clock_ms = clock_ms
-        self._lease = SharedLease(store, OTHER_EMAIL_KEPT_S, _LEASE_FILLS_S)
 
     # --- a new password -----------------------------------------------------------------------------------------------
 
@@ -151,7 +146,7 @@ class Recovery:
                 raise wrong_password("/password")
             change = EmailChange(email, self._clock_ms())
             value = await personal_data(self._store, Service.USERS).encode(change, user_id)
-            txn.put(email_change_key(user_id), value, lease=await self._lease.take())
+            txn.put(email_change_key(user_id), value, ttl=OTHER_EMAIL_KEPT_S)
             ask_for_email(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
 
@@ -197,7 +192,7 @@ class Recovery:
                 msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False, is_email_verified=True),
             )
             former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
-            write(txn, notice_to_former_email(user_id, former, await self._lease.take()))
+            write(txn, notice_to_former_email(user_id, former))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
             return await self._sessions.secure(txn, user_id, caller.session_id)
 

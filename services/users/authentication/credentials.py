@@ -14,7 +14,7 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import key_reads, personal_data
-from services.shared.store.records import read_keys, record_of, revision_of, write
+from services.shared.store.records import record_of, revision_of, write
 from services.users.audit_log import Action
 from services.users.authentication.passwords import Passwords
 from services.users.email_index import email_key
@@ -103,7 +103,7 @@ class Credentials:
         name = await account_name(self._store, index_name(email))
         index = await email_key(self._store, email)
         possible = await _counts(self._store, name, origin, ())
-        owner, *records = await read_keys(self._store, [index, *(count.key for count in possible)])
+        owner, *records = await self._store.get_many([index, *(count.key for count in possible)])
         seen = await self._read(int(owner.value) if owner is not None else NOBODY)
         stored = seen.stored
         counts = await _counts(self._store, name, origin, seen.addresses)

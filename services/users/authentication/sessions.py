@@ -53,7 +53,6 @@ from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import now_ms, parse_id
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key, personal_data
 from services.shared.store.records import write
@@ -83,7 +82,6 @@ GRACE_S: Final = 10  # a client that lost a response asks again within its timeo
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to end them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
 
-_LEASE_FILLS_S: Final = 24 * 3600.0
 _ALL_ENDED: Final = b"users/sessions-ended"
 _DELETES_MAX: Final = 1000  # a transaction may have 1,024 operations
 
@@ -126,7 +124,6 @@ class Sessions:
         self._tokens = tokens
         self._audit = audit
         self._clock_ms = clock_ms
-        self._lease = SharedLease(store, IDLE_S, _LEASE_FILLS_S)
 
     # --- for the caller's transaction ---------------------------------------------------------------------------------
 
@@ -152,10 +149,9 @@ class Sessions:
         stale = [one.id for one in by_use[: max(0, len(by_use) + 1 - SESSIONS_MAX)]]
         operations: list[kvstore.Operation] = []
         if stale:
-            operations += [*await self._ending(user.id, stale), EVENTS.append(*_events(user.id, stale))]
-        lease = await self._lease.take()
+            operations += [*self._ending(user.id, stale), EVENTS.append(*_events(user.id, stale))]
         value = await personal_data(self._store, Service.USERS).encode(session, user.id)
-        operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=lease))
+        operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=kvstore.lease_for(IDLE_S)))
         return Opening(self._granted(user, session, family, secret), stale, operations)
 
     async def successor(self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin) -> Granted:
@@ -194,12 +190,12 @@ class Sessions:
 
     async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
         if session_ids:
-            write(txn, await self._ending(user_id, session_ids))
+            write(txn, self._ending(user_id, session_ids))
             txn.append(EVENTS.prefix, EVENTS.append(*_events(user_id, session_ids)).value)
 
-    async def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
+    def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
         deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
-        return [*deletes, *await self._tokens.ended.marks(session_ids)]
+        return [*deletes, *self._tokens.ended.marks(session_ids)]
 
     # --- with their own transaction -----------------------------------------------------------------------------------
 
@@ -225,7 +221,7 @@ class Sessions:
             if hmac.compare_digest(secret_hash(secret), session.token_hash):
                 session, successor = _rotated(user, session, secret, origin, now)
                 value = await personal_data(self._store, Service.USERS).encode(session, user_id)
-                txn.put(record.key, value, lease=await self._lease.take())
+                txn.put(record.key, value, ttl=IDLE_S)
                 return self._granted(user, session, family, successor)
             is_previous = hmac.compare_digest(secret_hash(secret), session.previous_hash)
             if is_previous and now <= session.refreshed_ms + GRACE_S * 1000:
@@ -288,7 +284,7 @@ class Sessions:
             if not all(map(found.is_from_backup, found.records)):
                 return 0
             now = now_ms()  # tokens have the real time
-            write(txn, [kvstore.Put(_ALL_ENDED, b""), *await self._tokens.ended.marks_of_all(now // 1000)])
+            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.marks_of_all(now // 1000)])
             keys = await txn.get(keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
             data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))

@@ -31,7 +31,6 @@ import kvstore
 from services.shared.private_files import make_private_directory, private, sync_file
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
-from services.shared.store.leases import forget_lost
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.users.authentication.sessions import Sessions
@@ -72,12 +71,9 @@ class ErasedList:
     async def run(self) -> None:
         """Keep the list up to date, until the task is cancelled."""
         while True:
-            began_s = time.monotonic()
             try:
                 await self.compare()
             except (kvstore.KvError, Problem, OSError) as error:
-                if isinstance(error, kvstore.Refused):
-                    forget_lost(error, began_s)  # the backup may be older than this process's leases
                 log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
             await self._pause()
 

@@ -19,7 +19,7 @@ noted too, with the event `contact.erased`.
 After a restore, the accounts and guests that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
-four hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
+three hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
 
 Deleted data stays in the store's history and log until these are compacted, and in old backups. The
 deployment says how long that takes (`Retention`). The response to an erasure has the date by which all copies are gone,

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-# Records that a lease deletes: counters of attempts live for four hours, answers to idempotent requests for 26 hours.
+# Records with a TTL: counters of attempts live for three hours, idempotency records for a day. Two hours are a margin.
 _TRANSIENT_S: Final = 26 * 3600
 
 

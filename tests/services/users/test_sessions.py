@@ -366,7 +366,6 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 async def test_signing_in_asks_the_store_four_times_whether_it_succeeds_or_not(shop: Shop, asked: list[str]) -> None:
     ada = await shop.register()
-    # takes leases, which are shared by many records
     await sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"})
     for email, password, address, status in (
         (ada.email, PASSWORD, "203.0.113.7", 201),

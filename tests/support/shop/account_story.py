@@ -102,6 +102,11 @@ class AccountStory(Transcript):
         for message in self.outbox.mails[sent:]:
             self.effect("mail:", message.kind, "to", message.to)
 
+    async def _ttl(self, lease: int) -> str:
+        """Return the TTL in whole days or minutes, because the store rounds an expiry up."""
+        minutes = (await self._store.lease_status(lease)).ttl_ms // 60_000
+        return f"{minutes // 1440} days" if minutes >= 1440 else f"{minutes} min"
+
     async def _tell(self) -> None:
         found = await self._store.range(b"", b"", reverse=True)
         written = [record for record in found.records if record.mod_revision > self._revision]
@@ -115,7 +120,7 @@ class AccountStory(Transcript):
                     entry |= msgspec.structs.asdict(await personal.decode(EntryOrigin, origin.value))
                 self.effect("audit log:", changed_fields({}, entry))
         leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
-        kept = {f"{kind} {(await self._store.lease_status(lease)).ttl_ms // 1000} s" for kind, lease in leases}
+        kept = {f"{kind} {await self._ttl(lease)}" for kind, lease in leases}
         if kept:
             self.effect("kept:", ", ".join(sorted(kept)))
         try:

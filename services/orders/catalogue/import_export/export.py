@@ -22,7 +22,7 @@ from services.orders.catalogue.import_export.sheet import defused
 from services.orders.catalogue.import_export.shopify import COLUMNS
 from services.orders.records.damage import readable
 from services.orders.records.products import PRODUCTS, Product, Variant, decode_product, on_hand_key
-from services.shared.store.records import read_keys, revision_of
+from services.shared.store.records import revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
 _PAGE_PRODUCTS: Final = 100  # a process that serves customers pauses for no more than these
@@ -55,7 +55,7 @@ async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> Asy
         stock: dict[str, kvstore.Record | None] = {}
         for at in range(0, len(skus), _READS_AT_ONCE):
             some = skus[at : at + _READS_AT_ONCE]
-            stock.update(zip(some, await read_keys(store, map(on_hand_key, some)), strict=True))
+            stock.update(zip(some, await store.get_many(map(on_hand_key, some)), strict=True))
         rows = (row for product in products for row in _rows(product, tree, stock, name_image))
         yield _lines([row.get(name, "") for name in _HEADER] for row in rows)
         if has_more := page.more:

@@ -28,7 +28,6 @@ from services.contracts.catalogue.imports import VALUE_CHARS_MAX, Counts, FieldC
 from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.import_export.changes import changes
@@ -60,9 +59,9 @@ from services.orders.records.products import (
     on_hand_key,
 )
 from services.shared.problems import Problem
-from services.shared.store.audit_log import StaffRequest
+from services.shared.store.audit_log import PUT_ATTEMPTS, StaffRequest
 from services.shared.store.ids import timestamp
-from services.shared.store.records import read_keys, read_ranges, revision_of
+from services.shared.store.records import read_ranges, revision_of
 
 REASON: Final = "Import"  # of an adjustment of the stock
 # A batch ends at either number. Its products are written at the same time, and orders wait behind no more than these.
@@ -295,7 +294,7 @@ class Importer:
         """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
         skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
         keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
-        by_handle, *records = await read_keys(self._store, [handle_key(entry.handle), *keys])
+        by_handle, *records = await self._store.get_many([handle_key(entry.handle), *keys])
         items = [item for item in (decode_item(one.value) for one in records if one is not None) if not item.is_removed]
         product_id = int(by_handle.value) if by_handle is not None else 0
         if not product_id and items:
@@ -330,7 +329,7 @@ class Importer:
     ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
         """Return the stock before and after, by SKU, and comparisons that hold while the former stays as it is."""
         wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
-        levels = await read_keys(self._store, map(on_hand_key, product.variants))
+        levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
         held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
         other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}

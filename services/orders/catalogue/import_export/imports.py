@@ -164,13 +164,10 @@ class Imports:
     async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
         """Write what staff have asked for. Return False if the record has changed meanwhile."""
         change = Change(target=f"imports/{new.id}", after={"state": new.state.value, "is_dry_run": new.is_dry_run})
-        writes: list[kvstore.Operation] = [kvstore.Put(LATEST, encode(new)), *await self._audit.puts_by(by, change)]
+        writes: list[kvstore.Operation] = [kvstore.Put(LATEST, encode(new))]
         if new.state is ImportState.RUNNING:
             writes.append(jobs.put(Service.ORDERS, IMPORT_JOB, str(new.id)))
-        result = await self._store.txn([*by.signed_in, kvstore.unchanged(LATEST, revision)], writes, by.marks)
-        if not result.succeeded:
-            by.check(result.ranges)
-        return result.succeeded
+        return (await self._audit.commit(by, change, [kvstore.unchanged(LATEST, revision)], writes)).succeeded
 
     async def _delete(self, start: bytes, end: bytes, unchanged: kvstore.Compare) -> None:
         """Delete a range in parts, because one request may not delete a large file."""

@@ -46,7 +46,7 @@ from services.orders.records.products import (
 from services.shared.api.paging import PageQuery, after_cursor, cursor_of
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import Id
-from services.shared.store.records import body_of, read_keys, revision_of
+from services.shared.store.records import body_of, revision_of
 
 log = structlog.get_logger()
 
@@ -118,7 +118,7 @@ class ProductSearch:
         ordered = index.in_order(found, query.sort, after)
         examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
         skus = [sku for _, entry in examined for sku in entry.counted_skus or ()]
-        levels = iter(await read_keys(self._store, map(on_hand_key, skus)))
+        levels = iter(await self._store.get_many(map(on_hand_key, skus)))
         shown: list[ProductSummary] = []
         for place, entry in examined:
             available = None

@@ -17,7 +17,6 @@ from services.orders.checkout.carts import (
     KEPT_S,
     Cart,
     CartLine,
-    Carts,
     active_carts_of,
     cart_key,
     cart_operations,
@@ -266,7 +265,7 @@ async def test_the_number_of_lines_in_a_cart_is_bounded(shop: Shop) -> None:
     stored = await read_cart(shop.store, ada.id, int(path.rpartition("/")[2]))
     lines = (*stored.cart.lines, *(CartLine(f"s{number}", 1) for number in range(LINES_MAX - 1)))
     full = Cart(stored.cart.id, ada.id, CartState.ACTIVE, 2, lines, 1, 1, currency="EUR")
-    await shop.store.txn(success=cart_operations(full, await Carts(shop.store).lease()))
+    await shop.store.txn(success=cart_operations(full))
     await problem(await put_line(shop, ada, path, "one-more", 1), 409, "too_many_lines")
     assert len((await fill(shop, ada, path, cup=2))["lines"]) == LINES_MAX
 
@@ -414,19 +413,19 @@ async def test_a_cart_with_a_problem_is_not_ordered(shop: Shop) -> None:
 
 
 async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
-    """Thirty days after the last change, the lease ends. Here the test ends it."""
+    """Thirty days after the last change, their lease expires. Here the test deletes its keys."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await begin(shop, ada)
     async with Shop(shop.store, with_users=False) as elsewhere:
-        await fill(elsewhere, ada, path, cup=1)  # another process has another lease
+        await fill(elsewhere, ada, path, cup=1)
     record = await shop.store.get(cart_key(int(path.rpartition("/")[2])))
     assert record is not None
     assert decode_cart(record.value).lines == (CartLine("cup", 1, "A cup"),)
-    status = await shop.store.lease_status(record.lease)
-    assert status.remaining_ms >= KEPT_S * 1000
+    status = await shop.store.lease_status(record.lease, keys=True)
+    assert status.ttl_ms >= KEPT_S * 1000
     assert status.key_count == 3
-    await shop.store.revoke_lease(record.lease)
+    await shop.store.txn(success=[kvstore.Delete(key) for key in status.keys])
     assert await records(shop, ada) == (0, 0, 0)
     await problem(await shop.orders.get(path, headers=ada.headers), 404, "not_found")
 

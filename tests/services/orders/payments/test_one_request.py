@@ -13,7 +13,7 @@ import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
 from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import inbox, results
+from services.orders.payments import results
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
@@ -155,7 +155,7 @@ async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: Pai
         assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
         return await paid.shop.store.get(mark) != before
 
-    with patch.object(inbox, "read_keys", side_effect=AssertionError("the job will get the same answer")):
+    with patch("kvstore.Client.get_many", side_effect=AssertionError("the job will get the same response")):
         assert not await is_taken("before the answer", unsent, "charge.captured", in_answer=True)
     assert not await is_taken("late, and stored", done, "charge.captured", 60_000, in_answer=True)
     assert not await is_taken("a stored result", done, "charge.captured")

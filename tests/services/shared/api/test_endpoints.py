@@ -186,33 +186,15 @@ async def test_required_keys_and_preconditions_are_checked(store: kvstore.Client
         assert await said(await client.put("/things/7", json=thing, headers=matched)) == "staff"
 
 
-async def test_idempotency_records_share_leases_and_end(store: kvstore.Client) -> None:
-    now_s = 0.0
-    commands = Idempotency(store, Service.ORDERS, lambda: now_s)
-
+async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> None:
     async def prepare(_: object) -> Attempt:
         return Attempt(Response(201, b"{}"), [], [])
 
-    async def put(key: str) -> int:
-        command = await commands.new(f"7 POST /things {key}", None, "/things", "")
-        await command.run(store, prepare)
-        record = await store.get(command.key)
-        assert record is not None
-        return record.lease
-
-    first = [await put(f"k{number}") for number in range(3)]
-    assert len(set(first)) == 1
-    now_s = 3599.0
-    assert await put("last-of-the-hour") == first[0]
-    now_s = 3600.0
-    second = await put("next")
-    assert second != first[0]
-    status = await store.lease_status(first[0])
-    assert status.key_count == 4
-    # The last record under a lease may come an hour after the grant. It must live for a day, even if clocks differ.
-    assert status.ttl_ms >= (KEPT_S + 3600) * 1000
-    await store.revoke_lease(first[0])
-    assert await store.get(b"orders/idem/7 POST /things k1") is None
+    command = Idempotency(store, Service.ORDERS).new("7 POST /things k1", None, "/things", "")
+    await command.run(store, prepare)
+    record = await store.get(b"orders/idem/7 POST /things k1")
+    assert record is not None
+    assert KEPT_S <= (await store.lease_status(record.lease)).ttl_ms / 1000 <= KEPT_S * 1.002
 
 
 async def test_an_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:

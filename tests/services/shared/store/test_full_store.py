@@ -183,7 +183,7 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         ("wrong_cluster", "store_unavailable"),
         ("revision_compacted", "contended"),
         ("conflict", "contended"),
-        ("lease_not_found", "store_unavailable"),
+        ("lease_not_found", None),
         ("lease_full", "store_unavailable"),
         ("out_of_range", None),
         ("value_too_large", None),
