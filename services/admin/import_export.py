@@ -21,6 +21,7 @@ from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name, image_sources
 from services.orders.catalogue.import_export.importer import Importer, Report, open_file
 from services.orders.catalogue.resizing import SIDES
+from services.orders.migrations import MIGRATIONS
 from services.orders.records.prices import TABLES_KEY, decode_tables
 from services.orders.records.products import PRODUCTS, decode_product, image_file_key
 from services.shared.events.sending import Networks
@@ -46,6 +47,7 @@ async def run_import(
     report, began_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store, image_sources(pictures, image_networks) as sources:
+        await MIGRATIONS.check(store)
         currency = currency.upper() or await _usual_currency(store)
         if currency not in MINOR_DIGITS:
             raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
@@ -139,6 +141,7 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
     if images is not None:
         make_private_directory(images)
     async with kvstore.connect(endpoints) as store:
+        await MIGRATIONS.check(store)
         with _new(unfinished) as file:
             async for part in export(store, name_image):
                 file.write(part)

@@ -19,6 +19,7 @@ import kvstore
 from services.contracts.credit import PROVIDER, CreditOperation, CreditRequest, Hold
 from services.contracts.currencies import amount_text
 from services.contracts.states import PaymentState, RefundState
+from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import PAYMENTS, decode_payment, decode_refund
 from services.orders.rules.draft import FullOrder
@@ -27,6 +28,7 @@ from services.shared.store.connecting import connect_service
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.users.credit import RECEIPTS, CreditLedger, OrderCredit, Receipt
+from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
 _REFUNDS: Final = b"orders/refund/"
 
@@ -40,6 +42,8 @@ async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: boo
         for store, service, option in ((of_orders, Service.ORDERS, ""), (of_users, Service.USERS, "users-")):
             if not (await store.range(prefix=service.prefix, limit=1, keys_only=True)).records:
                 raise click.ClickException(f"--{option}endpoints is not the store of the service {service}")
+        await ORDER_MIGRATIONS.check(of_orders)
+        await USER_MIGRATIONS.check(of_users)
         async for line in reconcile_credit(of_orders, of_users, apply=apply):
             click.echo(line)
     click.echo("Store credit agrees with the orders, and is open." if apply else "Nothing was changed: add --apply.")

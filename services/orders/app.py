@@ -40,6 +40,7 @@ from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.emails.owner import keep_summing_up
 from services.orders.emails.sending import OrderEmails
+from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.declines import Declines
@@ -61,7 +62,7 @@ from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.auth.public_keys import FetchedKeys
 from services.shared.auth.tokens import Tokens
-from services.shared.customer_keys import beside, keep_unlocked, keys_checked
+from services.shared.customer_keys import beside, keep_unlocked, kept_migrated, keys_checked
 from services.shared.emails.mailers import Mailer
 from services.shared.emails.writing import Templates
 from services.shared.events.api import add_event_endpoints
@@ -161,6 +162,7 @@ def create_app(
     app = new_app(store, api, access_log)
     app[STATE].warmed_up = search.was_filled
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
+    app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
     app.cleanup_ctx.append(beside(partial(watch_for_restores, store)))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(beside(keys.run))

@@ -27,7 +27,6 @@ from services.shared.emails.options import email_options, open_email
 from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
 from services.shared.options import print_done
 from services.shared.serving.serve import check_service_url
-from services.shared.store.owners import Service
 
 
 def provider_options(command: F) -> F:
@@ -186,6 +185,7 @@ def rotate_master_key(endpoints: str) -> None:
     No record has to be encrypted again, and running processes go on. If you keep the key in the variable
     ORDERS_MASTER_KEY or in a key management service, first make a new key there.
     """
+    from services.orders.migrations import MIGRATIONS
     from services.shared.customer_keys import rotate_master_key as rotate
 
-    print_done(uvloop.run(rotate(endpoints, Service.ORDERS)))
+    print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))

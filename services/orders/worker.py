@@ -21,6 +21,7 @@ from prometheus_client import CollectorRegistry
 
 import kvstore
 from services.orders.job_handlers import PARK_REASONS, OrderJobs
+from services.orders.migrations import MIGRATIONS
 from services.orders.payments.changes import begin_changes
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.providers.loading import OpenProvider
@@ -87,7 +88,7 @@ async def _work(
         app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
-        working = asyncio.create_task(_run(store, worker))
+        working = asyncio.create_task(_run(store, worker, app[STATE].migrated))
         beginning = asyncio.create_task(_begin_rounds(store, opened))
 
         def stop() -> None:
@@ -105,15 +106,17 @@ async def _work(
     log.info("stopped")
 
 
-async def _run(store: kvstore.Client, worker: Worker) -> None:
+async def _run(store: kvstore.Client, worker: Worker, migrated: asyncio.Event) -> None:
     await until_clock_is_right(store)
     await _check_master_key(store)
-    indexing = asyncio.create_task(OrderIndex(store).keep_writing())
-    indexing.add_done_callback(log_failure)
-    try:
-        await worker.run()
-    finally:
-        indexing.cancel()
+    async with MIGRATIONS.running(store, migrated):
+        await migrated.wait()
+        indexing = asyncio.create_task(OrderIndex(store).keep_writing())
+        indexing.add_done_callback(log_failure)
+        try:
+            await worker.run()
+        finally:
+            indexing.cancel()
 
 
 async def _check_master_key(store: kvstore.Client) -> None:

@@ -11,8 +11,10 @@ import structlog
 from aiohttp import web
 
 import kvstore
-from services.shared.store.connecting import connect_service
+from services.shared.http.in_flight import STATE
+from services.shared.store.connecting import connect_command
 from services.shared.store.master_keys import add_master_key
+from services.shared.store.migrations import Migrations
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import POLL_EVERY_S, personal_data
 
@@ -37,10 +39,17 @@ async def keys_checked(store: kvstore.Client, service: Service, _: web.Applicati
         yield
 
 
+async def kept_migrated(store: kvstore.Client, migrations: Migrations, app: web.Application) -> AsyncIterator[None]:
+    """Run `Migrations.running` as a context of `cleanup_ctx`. Add it before those of `beside`."""
+    async with migrations.running(store, app[STATE].migrated):
+        yield
+
+
 def beside(
-    work: Callable[[], Coroutine[Any, Any, None]], *, drains_with: web.Application | None = None
+    work: Callable[[], Coroutine[Any, Any, None]], *, drains_with: web.Application | None = None, at_once: bool = False
 ) -> Callable[[web.Application], AsyncIterator[None]]:
-    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application.
+    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application. It begins when the records
+    are migrated, unless `at_once` is true.
 
     With `drains_with`, the work is cancelled as soon as that application begins to stop. So the running jobs of a
     worker end during the same time as the last requests.
@@ -51,8 +60,13 @@ def beside(
         if uncancelled:  # a second cancellation would cut the jobs off
             uncancelled.pop().cancel()
 
+    async def when_migrated(app: web.Application) -> None:
+        if not at_once and STATE in app:
+            await app[STATE].migrated.wait()
+        await work()
+
     async def running(app: web.Application) -> AsyncIterator[None]:
-        working = asyncio.create_task(work())
+        working = asyncio.create_task(when_migrated(app))
         working.add_done_callback(log_failure)
         uncancelled.append(working)
         yield
@@ -103,9 +117,10 @@ async def keep_unlocked(
         await asyncio.sleep(POLL_EVERY_S)
 
 
-async def rotate_master_key(endpoints: str, service: Service) -> str:
+async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
     """Protect a service's keys with a new master key. Returns what to tell the operator."""
-    async with connect_service(endpoints, service, is_command=True) as store:
+    service = migrations.service
+    async with connect_command(endpoints, migrations) as store:
         personal = personal_data(store, service)
         await personal.check_unlocked()
         path = add_master_key(service)

@@ -15,7 +15,7 @@ import kvstore
 from services.contracts.events import USER_TYPES
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
-from services.shared.customer_keys import beside, keys_checked
+from services.shared.customer_keys import beside, kept_migrated, keys_checked
 from services.shared.events.api import add_event_endpoints
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
@@ -29,7 +29,7 @@ from services.users.api.admin import AdminApi
 from services.users.api.credit import CreditApi
 from services.users.api.sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.authentication.passwords import Passwords
-from services.users.public_events import send_old_blocks
+from services.users.migrations import MIGRATIONS
 from services.users.service import Settings, UserService
 
 
@@ -69,9 +69,10 @@ def create_app(
         passwords.close()
 
     app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
+    app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
     if service.erased_list is not None:
-        app.cleanup_ctx.append(beside(service.erased_list.run))
-    app.cleanup_ctx.append(beside(partial(send_old_blocks, store)))
+        # After a restore, it unlocks the customers' keys, which migrations may need.
+        app.cleanup_ctx.append(beside(service.erased_list.run, at_once=True))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(beside(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry), drains_with=app))

@@ -26,7 +26,7 @@ from services.shared.emails.mailers import EMAIL_DIRECTORY
 from services.shared.emails.options import email_options, open_email
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
 from services.shared.options import print_done
-from services.shared.store.connecting import connect_service
+from services.shared.store.connecting import connect_command
 from services.shared.store.owners import Service
 from services.users.erasure.retention import Retention
 
@@ -164,10 +164,11 @@ def create_staff(
     async def create() -> int:
         from services.shared.auth.tokens import Role
         from services.users.authentication.passwords import check_length
+        from services.users.migrations import MIGRATIONS
         from services.users.service import create_staff as create_account
 
         check_length(password)
-        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
+        async with connect_command(endpoints, MIGRATIONS) as store:
             return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
 
     print_done(f"{role} account {uvloop.run(create())} for {email}")
@@ -184,9 +185,10 @@ def reset_second_factor(endpoints: str, email: str) -> None:
     """
 
     async def reset() -> int:
+        from services.users.migrations import MIGRATIONS
         from services.users.service import reset_second_factor as remove
 
-        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
+        async with connect_command(endpoints, MIGRATIONS) as store:
             return (await remove(store, email)).id
 
     print_done(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
@@ -206,9 +208,10 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
     """
 
     async def rotated() -> str:
+        from services.users.migrations import MIGRATIONS
         from services.users.service import rotate_keys as rotate
 
-        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
+        async with connect_command(endpoints, MIGRATIONS) as store:
             return await rotate(store, drop_old=drop_old)
 
     print_done(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
@@ -223,5 +226,6 @@ def rotate_master_key(endpoints: str) -> None:
     USERS_MASTER_KEY or in a key management service, first make a new key there.
     """
     from services.shared.customer_keys import rotate_master_key as rotate
+    from services.users.migrations import MIGRATIONS
 
-    print_done(uvloop.run(rotate(endpoints, Service.USERS)))
+    print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))

@@ -6,13 +6,10 @@ has the hash only in encrypted form, and `with_mailbox` decrypts it for that one
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import msgspec
-import structlog
 
 import kvstore
 from services.contracts import events
@@ -20,18 +17,13 @@ from services.contracts.email_addresses import inbox_of
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.events.envelope import Event
 from services.shared.events.log import Happened
-from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.sealing import DataKey, Unreadable
-from services.users.records import EVENTS, USERS, User
+from services.users.records import User
 
 # The names that `account.updated` has for fields, if they are not those of the record. None: it does not tell of them.
 _TOLD_AS: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
-OLD_BLOCKS_SENT: Final = b"users/begun/old-blocks"
-_RETRY_S: Final = 5.0
-
-log = structlog.get_logger("services.users")
 
 
 def account_created(user: User) -> Happened:
@@ -46,14 +38,14 @@ def account_changes(before: User, after: User, shop_key: DataKey) -> list[Happen
         happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role}))
     changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
     if before.is_blocked is not after.is_blocked:
-        happened.append(_block_of(after, shop_key))
+        happened.append(block_event(after, shop_key))
         changed = [name for name in changed if name != "blocked_reason"]
     if fields := [told for name in changed if (told := _TOLD_AS.get(name, name))]:
         happened.append((events.ACCOUNT_UPDATED, subject, {**data, "fields": fields}))
     return happened
 
 
-def _block_of(user: User, shop_key: DataKey) -> Happened:
+def block_event(user: User, shop_key: DataKey) -> Happened:
     type_ = events.ACCOUNT_BLOCKED if user.is_blocked else events.ACCOUNT_UNBLOCKED
     sealed = shop_key.encrypt(mailbox_hash(inbox_of(user.email)).encode()).hex()
     return type_, events.account(user.id), {"user_id": user.id, "sealed": sealed}
@@ -67,27 +59,6 @@ async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
             mailbox = shop_key.decrypt(bytes.fromhex(event.data["sealed"])).decode()
             return msgspec.structs.replace(event, data=event.data | {"mailbox": mailbox})
     return event
-
-
-async def send_old_blocks(store: kvstore.Client) -> None:
-    """Write `account.blocked` for each blocked account, once after the upgrade: that of 1.0.0 named no mailbox."""
-    personal = personal_data(store, Service.USERS)
-
-    async def send(key: bytes, txn: kvstore.Transaction) -> None:
-        with suppress(msgspec.DecodeError, UnicodeDecodeError, Unreadable):  # the auditor reports a damaged account
-            if (record := await txn.get(key)) and (user := await personal.decode(User, record.value)).is_blocked:
-                EVENTS.emit(txn, *_block_of(user, await personal.shop_key()))
-
-    while True:
-        try:
-            if await store.get(OLD_BLOCKS_SENT) is None:
-                for key in [one.key async for one in store.scan(prefix=USERS) if b'"is_blocked":true' in one.value]:
-                    await store.run_transaction(partial(send, key))
-                await store.put(OLD_BLOCKS_SENT, b"")
-            return
-        except (kvstore.KvError, Problem) as error:  # after a restore, the keys of customers are locked at first
-            log.warning("cannot look for the blocks of 1.0.0 now", code=error.code)
-        await asyncio.sleep(_RETRY_S)
 
 
 def of_address(type_: str, user_id: int, address_id: int) -> Happened:

@@ -9,7 +9,7 @@
 | `known-address/{user}` | `KnownAddresses`: network addresses with the right password | at erasure |
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a emailed token | when used; within two hours |
+| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a emailed token | when used; after 30 minutes |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | three hours after the last attempt |
@@ -22,8 +22,9 @@
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
 | `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
-| `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after twenty minutes |
+| `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after eleven minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
+| `migration/…` | see `services/shared/store/migrations.py` | never |
 | `credit…` | store credit: see `credit.py` | never |
 | `job/…`, `worker/…`, `begun/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 

@@ -110,7 +110,7 @@ async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) 
                 assert await refusal_of(thief.txn(success=[operation])) == "access_denied", (program, operation)
             assert await refusal_of(thief.txn([kvstore.absent(key)])) == "access_denied"
             if record.lease:
-                assert await refusal_of(thief.revoke_lease(record.lease)) == "lease_not_found"
+                assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # it is a shared one
         assert await refusal_of(thief.range(prefix=b"")) == "access_denied"
         assert await refusal_of(thief.access_add("thief", admin=True)) == "access_denied"
 
@@ -236,10 +236,11 @@ async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages,
             thief.put(record.key, b"{}"),
             thief.put(record.key, record.value, lease=long),
             thief.put(record.key + b"0", record.value, lease=short),
-            thief.revoke_lease(record.lease),
+            thief.put(record.key + b"0", record.value, ttl=KEPT_S - 60),
         ]
         for one in tries:
             assert await refusal_of(one) in ("access_denied", "record_exists", "lease_not_found")
+        assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # it is a shared one
     for prefix in (log_of(owner), owner.prefix):
         assert await refusal_of(thief.delete_prefix(prefix)) == "access_denied"
     assert await records_of(thief, log_of(owner)) == log

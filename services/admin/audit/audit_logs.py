@@ -42,7 +42,7 @@ async def check_log(view: View, service: Service) -> int:
         for record, origin in zip(batch, origins, strict=True):
             if record.version > 1:
                 view.findings.add(CHANGED, record.key, "one write", f"{record.version} writes")
-            elif (entry := view.decode(decode_entry, record)) is None or not entry.origin_hash:
+            elif (entry := view.decode(decode_entry, record)) is None:
                 continue
             elif origin is not None:
                 if hash_of(origin.value) != entry.origin_hash:

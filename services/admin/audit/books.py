@@ -206,10 +206,8 @@ class BooksPass:
         if payment.state == "created" or payment.failure == "withdrawn":
             self._findings.add(CHARGE_UNKNOWN, key, f"no charge, because the payment is {payment.state}", charge.id)
             return
-        all_back = [one for one in order.refunds.values() if one.attempt == payment.attempt and not one.to_credit]
-        charged_back = sum(one.amount for one in all_back if one.origin == "chargeback" and one.state == "succeeded")
-        charged_back += order.disputes.open + order.disputes.lost if payment.captured else 0
-        back = [one for one in all_back if one.origin != "chargeback"]
+        back = [one for one in order.refunds.values() if one.attempt == payment.attempt and not one.to_credit]
+        charged_back = order.disputes.open + order.disputes.lost if payment.captured else 0
         sure = sum(one.amount for one in back if one.state == "succeeded")
         pending = sum(one.amount for one in back if one.state == "pending")
         twice = payment.given_twice  # this may be on the books as a refund or as a chargeback

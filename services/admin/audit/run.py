@@ -29,6 +29,7 @@ from services.admin.audit.recorded_changes import check_recorded_changes
 from services.admin.audit.shop import check_shop
 from services.admin.audit.staff_index import check_staff_index
 from services.admin.audit.view import Progress, View
+from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments.declines import DECLINED_CARDS
 from services.orders.providers.provider import Books
 from services.orders.records.invoices import DOCUMENTS, FAILED, SUMMARIES, WAITING
@@ -37,6 +38,7 @@ from services.orders.records.orders import ADDRESSES, NOTES
 from services.orders.records.products import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
+from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
 # If a revision is forgotten three times, the store keeps too little history for its size.
 RUNS_MAX: Final = 3
@@ -82,8 +84,10 @@ async def audit(
 ) -> Report:
     """Check the records of both services and, if `books` are given, the books of providers. `store_of_users` is only
     needed if the user service has its own. `declined_cards` is the limit that the order service has.
-    Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
+    Raises `CannotAudit`, `ProviderUnknown` and `KvError`, also if the records are not migrated."""
     begun_s = time.monotonic()
+    await ORDER_MIGRATIONS.check(store)
+    await USER_MIGRATIONS.check(store_of_users or store)
     for number in range(1, RUNS_MAX + 1):
         try:
             report = await _run(

@@ -81,9 +81,6 @@ class OrderEmails:
     async def _send(self, job: kvstore.Job) -> list[kvstore.Operation]:
         """Send an email about an order, unless it is outdated, or its receiver was erased or has got too many. Return
         the writes that end the job. Raises `NotSent`."""
-        if "mailbox" in job.arguments:  # 1.0.0 collected the links for a mailbox that had got too many
-            collected = f"orders/mailbox/{job.arguments['mailbox']}/collected/".encode()
-            return [kvstore.Delete(collected, kvstore.prefix_end(collected))]
         order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
         record, address = await self._store.get_many((order_key(order_id), address_key(order_id)))
         contact = await self._contact(address)

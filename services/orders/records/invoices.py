@@ -154,7 +154,7 @@ def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, n
     """Yield the documents that replace the invoices so far, which are for `invoiced` minor units, by one for all money
     of the payment. The credit notes in `books` are replaced too, so that they refer to the new invoice and have its tax
     rates. `old` and `new` are the editions."""
-    given = [one for one in books.refunds.values() if one.state in _GIVEN and one.is_for_customer]
+    given = [one for one in books.refunds.values() if one.state in _GIVEN]
     where = payment.provider, payment.charge
     yield from (_of_refund(DocumentKind.CORRECTION, one, books, old) for one in given)
     yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where, edition=old)

@@ -18,6 +18,7 @@
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/budget.py` |
+| `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
 
@@ -452,7 +453,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def is_for_customer(self) -> bool:
-        """Whether customers see it. Version 1.0.0 recorded a dispute as a refund, and they do not see that."""
+        """Whether customers see it. They do not see a refund that `migrations.py` has replaced by a dispute."""
         return self.origin is not RefundOrigin.CHARGEBACK
 
 

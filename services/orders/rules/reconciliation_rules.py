@@ -44,7 +44,6 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
     pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
     by_others = charge.refunded - sure
-    _convert_chargebacks(draft, charge)
     before, overpaid_before = draft.order, overpaid(draft)
     _compare_refunds(draft, attempt, by_others - pending, by_others)
     _compare_disputes(draft, charge)
@@ -62,7 +61,7 @@ def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, na
     refunds than the records, these are all. Otherwise it is only the one with the number `named`. Ask the provider
     about them before `reconcile`, which would take the difference for a change by somebody else."""
     known = [one for one in _of_charge(refunds, attempt) if one.state is RefundState.SUCCEEDED]
-    differs = charge.refunded != sum(one.amount for one in known if one.origin is not RefundOrigin.CHARGEBACK)
+    differs = charge.refunded != sum(one.amount for one in known)
     return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
 
 
@@ -86,7 +85,7 @@ def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
 
 def _compare_disputes(draft: Draft, charge: Charge) -> None:
     """Record the disputes that were opened, won or lost, and tell staff."""
-    news = _set_disputes(draft, charge.charged_back, charge.lost)
+    news = set_disputes(draft, charge.charged_back, charge.lost)
     if "dispute_opened" in news:
         draft.hold(HoldReason.CHARGED_BACK)
     if "dispute_won" in news:
@@ -97,7 +96,7 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
         draft.want_attention("dispute_lost")
 
 
-def _set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
+def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
     """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the news."""
     before = draft.order.disputes
     after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
@@ -107,16 +106,6 @@ def _set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
     for name, amount in news.items():
         draft.add_event(f"order.{name}", amount=amount)
     return list(news)
-
-
-def _convert_chargebacks(draft: Draft, charge: Charge) -> None:
-    """Make a dispute of each refund that version 1.0.0 recorded for a chargeback. So a correction cancels its credit
-    note. Staff know of it already, and the order's money stays the same."""
-    for one in list(draft.refunds.values()):
-        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
-            _reverse(draft, one, "now_a_dispute")
-            taken = draft.order.disputes.taken + one.amount
-            _set_disputes(draft, taken, min(taken, charge.lost))
 
 
 def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
@@ -131,7 +120,7 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
     while total > most and known:
         newest = known.pop()
         total -= newest.amount
-        _reverse(draft, newest, MONEY_CAME_BACK)
+        reverse(draft, newest, MONEY_CAME_BACK)
         draft.want_attention(MONEY_CAME_BACK)
     payment = draft.payments[attempt]
     # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
@@ -150,13 +139,13 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
     twice = max(0, charge.refunded - sum(one.amount for one in known))
     if twice > payment.given_twice:
         draft.hold(HoldReason.GIVEN_TWICE)
-    elif twice < payment.given_twice and not charge.charged_back:  # version 1.0.0 counted chargebacks here too
+    elif twice < payment.given_twice and not charge.charged_back:  # otherwise it may have become a dispute
         draft.want_attention(MONEY_CAME_BACK)
     if twice != payment.given_twice:
         draft.put(payment, given_twice=twice)
 
 
-def _reverse(draft: Draft, refund: Refund, failure: str) -> None:
+def reverse(draft: Draft, refund: Refund, failure: str) -> None:
     """Record that a refund by others does not count any more."""
     draft.move(refund, RefundEvent.REVERSE, failure=failure)
     payment_rules.count_refunded(draft, refund.attempt, -refund.amount)

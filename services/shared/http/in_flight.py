@@ -30,15 +30,18 @@ BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 class State:
     """The state of the process: its requests in flight, its open streams, and whether it is stopping.
 
-    `warmed_up` is for a process that must first read much. It is not ready until this event is set."""
+    `warmed_up` is for a process that must first read much. It is not ready until this event is set.
+    `migrated` is not set while records have to be migrated. The API and background work wait for it."""
 
-    __slots__ = ("arriving", "in_flight", "stopping", "streams", "warmed_up")
+    __slots__ = ("arriving", "in_flight", "migrated", "stopping", "streams", "warmed_up")
 
     def __init__(self) -> None:
         self.in_flight = 0
         self.streams = 0
         self.stopping = False
         self.warmed_up: asyncio.Event | None = None
+        self.migrated = asyncio.Event()
+        self.migrated.set()
         # If the process may have few connections, most of them stay free for others.
         self.arriving = SlowClients(min(ARRIVING_MAX, connections_max() // 4), BODY_TIMEOUT_S)
 

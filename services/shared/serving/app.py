@@ -59,6 +59,7 @@ READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that
 # Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
 READY_AGE_S: Final = 0.5
 
+_NOT_MIGRATED: Final = "The service waits for its store, or is migrating its records. Nothing has changed; try again"
 _SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -150,6 +151,8 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         try:
             if request.path not in tracing.PROBES:  # a busy process is not a dead one
                 state.check_room()
+            if not state.migrated.is_set() and request.path.startswith("/v1/"):
+                raise Problem("store_unavailable", _NOT_MIGRATED)
             response = await handler(request)
         except Problem as problem:
             response = problem_response(problem, request.path, request_id)
@@ -257,6 +260,8 @@ class Health:
                 "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "
                 "compact`, or raise the quota"
             )
+        if not self._state.migrated.is_set():
+            return Problem("store_unavailable", _NOT_MIGRATED)
         why_not = self._why_not_working() or await self._why_not_warm()
         return Problem("store_unavailable", why_not) if why_not else None
 

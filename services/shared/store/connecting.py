@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import kvstore
+from services.shared.store.migrations import Migrations
 
 
 def connect_service(endpoints: str | None, service: str, *, is_command: bool = False) -> kvstore.Client:
@@ -21,3 +24,11 @@ def connect_service(endpoints: str | None, service: str, *, is_command: bool = F
     if file == "none" or is_in_url or (is_command and not os.path.exists(file)):
         file = ""
     return kvstore.connect(endpoints, cluster_file=file)
+
+
+@asynccontextmanager
+async def connect_command(endpoints: str | None, migrations: Migrations) -> AsyncIterator[kvstore.Client]:
+    """Connect a command to the store of a service. Raises what `Migrations.check` raises."""
+    async with connect_service(endpoints, migrations.service, is_command=True) as store:
+        await migrations.check(store)
+        yield store

@@ -17,7 +17,7 @@ from services.shared.auth.tokens import Role, mailbox_hash
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.authentication.credentials import read_user
-from services.users.public_events import OLD_BLOCKS_SENT, send_old_blocks
+from services.users.migrations import MIGRATIONS
 from services.users.records import user_key
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -179,16 +179,16 @@ async def test_a_block_of_the_release_before_holds_orders_once(
     async def block_without_event(txn: kvstore.Transaction) -> None:
         user = msgspec.structs.replace((await read_user(store, txn, thief.id)).user, is_blocked=True)
         txn.put(user_key(user.id), await personal_data(store, Service.USERS).encode(user, user.id))
-        txn.delete(OLD_BLOCKS_SENT)
+        txn.delete(MIGRATIONS.position_key)
 
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         thief = await paid.shop.register()
         order = await sold(paid, thief)
         await store.run_transaction(block_without_event)
-        await send_old_blocks(store)
+        await MIGRATIONS.run(store)
         await is_held(paid, order, "customer_blocked")
         await is_held(paid, (await guest_order(paid, thief.email))["order"], "customer_blocked")
         logged = await store.range(prefix=b"users/events/")
-        await send_old_blocks(store)
+        await MIGRATIONS.run(store)
         assert (await store.range(prefix=b"users/events/")).records == logged.records

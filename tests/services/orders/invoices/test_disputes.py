@@ -8,6 +8,7 @@ from typing import Any
 from services.admin.audit.run import audit
 from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundEvent
+from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
 from services.orders.rules import payment_rules, reconciliation_rules
@@ -73,6 +74,8 @@ async def test_a_chargeback_of_version_1_becomes_a_dispute(paid: PaidShop) -> No
             draft, RefundEvent.FIND, 1, 2870, "charged_back", origin=RefundOrigin.CHARGEBACK
         ),
     )
+    await paid.shop.store.delete(MIGRATIONS.position_key)
+    await MIGRATIONS.run(paid.shop.store)
     await bank_has(paid, order_id, 2870)
     assert await entries(paid) == [
         ("invoice", "4.58", "28.70"),

@@ -186,7 +186,7 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
         return Attempt(Response(200, b"{}"), [], [])
 
     async def send(body: ShipTo) -> Response:
-        return await (await Idempotency(store, Service.ORDERS).new("1 POST /x k", body, "/x", "")).run(store, prepare)
+        return await Idempotency(store, Service.ORDERS).new("1 POST /x k", body, "/x", "").run(store, prepare)
 
     await send(address)
     [record] = (await store.range(prefix=b"orders/idem/")).records

@@ -64,7 +64,7 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
 
 async def run(store: kvstore.Client, subject: str) -> Job:
     """Let staff run a payment's job now. Return the job from the response."""
-    command = await Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
+    command = Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
     response = await run_now(
         store, Service.ORDERS, command, "payment", subject, lambda job: Response(200, msgspec.json.encode(job))
     )

@@ -1,0 +1,29 @@
+"""The migrations of the user service's records. `services/shared/store/migrations.py` runs them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import kvstore
+from services.shared.store.migrations import Conversion, Migration, Migrations
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.users.public_events import block_event
+from services.users.records import EVENTS, USERS, User
+
+
+def _is_blocked(record: kvstore.Record) -> bool:
+    return b'"is_blocked":true' in record.value
+
+
+async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """The event `account.blocked` of 1.0.0 named no mailbox, which the order service needs. Write it again."""
+    personal = personal_data(store, Service.USERS)
+    user = await personal.decode(User, record.value)
+    return Conversion([EVENTS.append(block_event(user, await personal.shop_key()))])
+
+
+MIGRATIONS: Final = Migrations(
+    Service.USERS,
+    Migration(1, "publish the mailboxes of blocked accounts", USERS, _is_blocked, _publish_block),
+)

@@ -1,0 +1,246 @@
+"""The migrations of the shop's records: the runner with a made-up one, and those of the services."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+import kvstore
+from services.admin.audit.run import audit
+from services.contracts.orders import RefundOrigin
+from services.contracts.states import RefundEvent
+from services.orders.migrations import MIGRATIONS
+from services.orders.order.order_store import OrderStore
+from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.orders import part_key
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
+from services.shared.store import migrations
+from services.shared.store.migrations import Conversion, Migration, Migrations, Position
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode
+from services.shared.work import jobs
+from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
+from services.users.records import User, user_key
+from tests.services.orders.payments.test_money_moved import _at_the_desk
+from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_room
+from tests.services.test_between_services import restored
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import as_program
+from tests.support.shop.shop import Shop, problem
+from tests.support.stores import embedded_store
+
+NUMBERS = b"orders/number/"
+
+
+async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """This is not safe to repeat, so a second conversion would show."""
+    return Conversion([kvstore.Put(record.key, b"%d" % (int(record.value) + 1))])
+
+
+def adding(convert: Any = add_one) -> Migrations:
+    return Migrations(Service.ORDERS, Migration(1, "add one", NUMBERS, lambda _: True, convert))
+
+
+async def put_zeros(store: kvstore.Client, count: int) -> None:
+    for start in range(0, count, 500):
+        await store.txn(success=[kvstore.Put(b"%b%05d" % (NUMBERS, n), b"0") for n in range(count)[start:][:500]])
+
+
+async def values(store: kvstore.Client) -> set[bytes]:
+    return {record.value async for record in store.scan(prefix=NUMBERS)}
+
+
+async def test_processes_that_start_at_once_convert_each_record_once(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migrations, "_LOG_EVERY_RECORDS", 1000)
+    await put_zeros(store, 2500)
+    with patch.object(migrations, "log") as log:
+        await asyncio.gather(*(adding().run(as_program(store, name)) for name in ("orders", "worker", "worker")))
+    assert await values(store) == {b"1"}
+    progress = {(call.args[0], call.kwargs["records"]) for call in log.info.call_args_list}
+    assert progress == {("migrating", 1000), ("migrating", 2000), ("migrated", 2500)}
+    revision = (await store.range(NUMBERS)).revision
+    await adding().run(store)
+    assert (await store.range(NUMBERS)).revision == revision
+
+
+async def test_a_batch_of_large_records_fits_into_a_request(store: kvstore.Client) -> None:
+    async def double(_: kvstore.Client, record: kvstore.Record) -> Conversion:
+        return Conversion([kvstore.Put(record.key, record.value * 2)])
+
+    for number in range(20):
+        await store.put(b"%b%d" % (NUMBERS, number), bytes(100_000))
+    await adding(double).run(store)
+    assert await values(store) == {bytes(200_000)}
+
+
+async def test_a_killed_migration_resumes(store: kvstore.Client) -> None:
+    async def killed(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+        if record.key.endswith(b"00400"):
+            raise asyncio.CancelledError
+        return await add_one(store, record)
+
+    await put_zeros(store, 500)
+    with pytest.raises(asyncio.CancelledError):
+        await adding(killed).run(store)
+    assert await values(store) == {b"0", b"1"}
+    with pytest.raises(kvstore.StartupError, match="not migrated yet"):
+        await adding().check(store)
+    await adding().run(store)
+    assert await values(store) == {b"1"}
+
+
+async def test_a_full_store_delays_only_a_migration_that_needs_room(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store:
+        await put_zeros(store, 3)
+        await fill(store)
+        await USER_MIGRATIONS.run(store)
+        migrated = asyncio.Event()
+        async with adding().running(store, migrated), asyncio.timeout(PATIENCE_S):
+            assert not migrated.is_set()
+            await make_room(store)
+            await migrated.wait()
+        assert await values(store) == {b"1"}
+
+
+@pytest.mark.parametrize("newer", [Position(2), Position(1, b"orders/half-way")])
+async def test_records_of_a_newer_version_are_refused(
+    store: kvstore.Client, newer: Position, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migrations, "POLL_S", 0.01)
+    signals = asyncio.Queue[int]()
+    with patch("signal.raise_signal", signals.put_nowait):
+        async with adding().running(store, asyncio.Event()), asyncio.timeout(PATIENCE_S):
+            await store.put(MIGRATIONS.position_key, encode(newer))
+            assert await signals.get() == signal.SIGTERM
+    for refused in (adding().check(store), adding().running(store, asyncio.Event()).__aenter__()):
+        with pytest.raises(kvstore.StartupError, match="a newer version") as error:
+            await refused
+        assert error.value.code == "data_format_newer"
+
+
+async def test_a_damaged_position_does_not_keep_the_shop_closed(store: kvstore.Client) -> None:
+    await store.put(MIGRATIONS.position_key, b"\xff")
+    async with Shop(store) as shop:
+        assert (await shop.orders.get("/v1/countries")).status == 200
+
+
+async def test_a_running_process_migrates_an_old_backup(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(migrations, "POLL_S", 0.01)
+
+    async def is_converted() -> bool:
+        return await values(store) == {b"1"}
+
+    async with adding().running(store, asyncio.Event()):
+        await store.txn(success=[kvstore.Put(NUMBERS, b"0"), kvstore.Delete(MIGRATIONS.position_key)])
+        await until(is_converted, PATIENCE_S, "the record is converted")
+
+
+async def test_a_restored_user_service_is_closed_until_it_has_unlocked_and_migrated(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    erased, personal = tmp_path / "erased", personal_data(store, Service.USERS)
+    async with Shop(store, erased_list=erased) as shop:
+        ada = await shop.register()
+    record = await store.get(user_key(ada.id))
+    assert record is not None
+    blocked = msgspec.structs.replace(await personal.decode(User, record.value), is_blocked=True)
+    await store.put(record.key, await personal.encode(blocked, ada.id))
+    await store.delete(USER_MIGRATIONS.position_key)
+    await store.backup(tmp_path / "backup")
+    async with embedded_store(await restored(tmp_path / "backup")) as again:
+        async with Shop(again) as shop:  # without the list of erased accounts, the keys stay locked
+            await problem(await shop.users.get("/v1/users/me"), 503, "store_unavailable")
+            assert [(await shop.users.get(path)).status for path in ("/readyz", "/livez")] == [503, 200]
+        async with Shop(again, erased_list=erased):
+
+            async def knows_block() -> bool:
+                return bool((await again.range(prefix=b"orders/blocked")).records)
+
+            await until(knows_block, PATIENCE_S, "the order service knows the block")
+
+
+async def test_collected_links_are_deleted_and_other_emails_stay(store: kvstore.Client) -> None:
+    links = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-links-ab", mail="order-links", mailbox="ab")
+    gone = [b"orders/mailbox/ab/collected/7", b"orders/parked/order-mail/order-links-cd"]
+    kept = [jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-paid-7"), kvstore.Put(b"orders/mailbox/ab/20000", b"")]
+    await store.txn(success=[links, *kept, *(kvstore.Put(key, b"") for key in gone)])
+    await MIGRATIONS.run(as_program(store, "worker"))
+    left = {record.key async for record in store.scan(prefix=b"orders/")}
+    assert left == {MIGRATIONS.position_key, *(put.key for put in kept)}
+
+
+async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
+    """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
+
+    def record(draft: Draft) -> None:
+        for _ in range(2):
+            payment_rules.add_refund(draft, RefundEvent.FIND, 1, 1000, "charged_back", origin=RefundOrigin.CHARGEBACK)
+
+    order = await paid.placed({"cup": 2})
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await paid.stop_workers()
+    await _at_the_desk(paid, "chargeback", {"amount": 2000}, at="control")
+    await OrderStore(paid.shop.store).apply(order["id"], record)
+    await paid.shop.store.delete(MIGRATIONS.position_key)
+    return order
+
+
+async def money_of(store: kvstore.Client, order: dict[str, Any]) -> tuple[int, int, int]:
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    return found.order.refunded, found.order.disputes.taken, found.order.refundable
+
+
+async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: PaidShop) -> None:
+    store, order = paid.shop.store, await charged_back_in_1_0_0(paid)
+    for _ in range(2):
+        await asyncio.gather(*(MIGRATIONS.run(as_program(store, name)) for name in ("orders", "worker")))
+        assert await money_of(store, order) == (0, 2000, 500)
+        assert (await audit(store, paid.books)).violations == []
+        await store.delete(MIGRATIONS.position_key)
+    paid.start_patient_worker()
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled", refunded=500)
+    assert (await audit(store, paid.books)).violations == []
+
+
+async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: PaidShop) -> None:
+    store, order = paid.shop.store, await charged_back_in_1_0_0(paid)
+    payment = await store.get(part_key("payment", order["id"], 1))
+    assert payment is not None
+    await store.put(payment.key, b"{")
+    await MIGRATIONS.run(as_program(store, "worker"))
+    await MIGRATIONS.check(store)
+    assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
+    await store.put(payment.key, payment.value)
+    paid.start_patient_worker()  # it records the dispute first, and the migration must not count that twice
+
+    async def has_dispute() -> bool:
+        return await money_of(store, order) == (2000, 2000, 0)
+
+    await store.txn(success=[jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)])
+    await until(has_dispute, PATIENCE_S, "the worker has asked the provider")
+    await MIGRATIONS.run(store)
+    assert await money_of(store, order) == (0, 2000, 500)
+    assert not (await store.range(prefix=b"orders/migration/skipped/")).records
+    assert (await audit(store, paid.books)).violations == []
+
+
+async def test_the_auditor_refuses_records_that_are_not_migrated(store: kvstore.Client) -> None:
+    assert (await audit(store)).is_clean
+    await store.put(b"orders/mailbox/ab/collected/7", b"")
+    with pytest.raises(kvstore.StartupError, match="start that service"):
+        await audit(store)
