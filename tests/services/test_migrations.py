@@ -101,11 +101,12 @@ async def test_a_killed_migration_resumes(store: kvstore.Client) -> None:
     assert await values(store) == {b"1"}
 
 
-async def test_a_full_store_delays_only_a_migration_that_needs_room(tmp_path: Path) -> None:
+async def test_a_full_store_delays_a_migration_only_without_a_reserve(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store:
         await put_zeros(store, 3)
         await fill(store)
         await USER_MIGRATIONS.run(store)
+        await fill(store, reserve=True)
         migrated = asyncio.Event()
         async with adding().running(store, migrated), asyncio.timeout(PATIENCE_S):
             assert not migrated.is_set()

@@ -109,8 +109,8 @@ async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) 
             for operation in tries:
                 assert await refusal_of(thief.txn(success=[operation])) == "access_denied", (program, operation)
             assert await refusal_of(thief.txn([kvstore.absent(key)])) == "access_denied"
-            if record.lease:
-                assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # it is a shared one
+            if record.lease:  # that of a worker is hidden from other keys, and nobody can revoke that of a TTL
+                assert await refusal_of(thief.revoke_lease(record.lease)) in ("lease_not_found", "invalid_request")
         assert await refusal_of(thief.range(prefix=b"")) == "access_denied"
         assert await refusal_of(thief.access_add("thief", admin=True)) == "access_denied"
 

@@ -36,9 +36,7 @@ from services.shared.store.records import encode, revision_of
 PAGE_RECORDS: Final = 1000  # are read at once, and at most 1 MiB
 BATCH_OPERATIONS: Final = 250  # a transaction may have 1,024 operations and comparisons
 _BATCH_BYTES: Final = 256 * 1024  # a request may have 1.5 MiB, and the last record of a batch 1 MiB
-_START_WITHIN_S: Final = (
-    10.0  # then the process listens, so that a liveness probe does not kill it
-)
+_START_WITHIN_S: Final = 10.0  # then the process listens, so that a liveness probe does not kill it
 _RETRY_S: Final = 1.0
 _YIELD_S: Final = 0.2  # after a conflict, so that the other process can go on
 POLL_S: Final = 10.0
@@ -106,14 +104,14 @@ class Migrations:
     async def run(self, store: kvstore.Client) -> None:
         """Run the pending migrations, and retry the skipped records. Raises `KvError`, a retryable `Problem`, and
         `kvstore.StartupError` with the code `data_format_newer`."""
-        async for mark in store.scan(prefix=self._skipped):
-            await self._retry(store, mark)
         while True:
             position, revision = await self._position(store)
             if position.done == len(self._steps):
-                return
+                break
             if not await self._migrate_page(store, position, revision):
                 await asyncio.sleep(_YIELD_S)
+        async for mark in store.scan(prefix=self._skipped):
+            await self._retry(store, mark)
 
     @asynccontextmanager
     async def running(self, store: kvstore.Client, migrated: asyncio.Event) -> AsyncIterator[None]:
@@ -180,8 +178,8 @@ class Migrations:
 
         async def commit(to: Position) -> bool:
             nonlocal revision, size
-            # If there is nothing to convert, a full store must not keep the shop closed.
-            success = [*(writes or [from_reserve(self.service)]), kvstore.Put(self.position_key, encode(to))]
+            # A full store must not keep the shop closed, as long as it has a reserve.
+            success = [*writes, kvstore.Put(self.position_key, encode(to)), from_reserve(self.service)]
             result = await store.txn([kvstore.unchanged(self.position_key, revision), *compare], success)
             revision, size, compare[:], writes[:] = result.revision, 0, [], []
             return result.succeeded
@@ -189,7 +187,7 @@ class Migrations:
         for count, record in enumerate(page.records, position.records + 1):
             if step.is_old(record):
                 skip = kvstore.Put(b"%b%d/%b" % (self._skipped, step.number, record.key), b"")
-                change = await self._convert(store, step, record) or Conversion([skip, from_reserve(self.service)])
+                change = await self._convert(store, step, record) or Conversion([skip])
                 compare += [kvstore.unchanged(record.key, record.mod_revision), *change.compare]
                 writes += change.writes
                 size += len(record.value)

@@ -23,5 +23,6 @@ class Service(StrEnum):
 
 def from_reserve(service: Service) -> kvstore.Delete:
     """Return a write without an effect, with which a full store still takes a transaction: the store has a reserve for
-    those that delete something. Use it only for records that end somebody's rights, or erase their data."""
+    those that delete something. Use it only for records that end somebody's rights or erase their data, and for
+    migrations."""
     return kvstore.Delete(service.prefix + b"nothing")

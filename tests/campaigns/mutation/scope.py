@@ -39,7 +39,6 @@ MODULES = (
     "services/shared/auth/ended_sessions.py",
     "services/shared/api/etags.py",
     "services/shared/store/idempotency.py",
-    "services/shared/store/leases.py",
     "services/shared/http/limits.py",
     "services/shared/auth/public_keys.py",
     "services/users/authentication/signing_keys.py",

@@ -22,7 +22,7 @@ from tests.support.shop.paid_shop import PaidShop
 
 
 def started(store: kvstore.Client) -> asyncio.Task[None]:
-    return asyncio.create_task(worker._run(store, Worker(store, queue_of(Service.ORDERS), {})))
+    return asyncio.create_task(worker._run(store, Worker(store, queue_of(Service.ORDERS), {}), asyncio.Event()))
 
 
 async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
