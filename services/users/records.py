@@ -9,10 +9,10 @@
 | `known-address/{user}` | `KnownAddresses`: IP addresses with the right password | at erasure |
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of an emailed token | when used; within two hours |
+| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of an emailed token | when used; after 30 minutes |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
-| `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
+| `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | three hours after the last attempt |
 | `secured/{user}` | empty. Its revision says when all access was last revoked: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
@@ -22,15 +22,16 @@
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
 | `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
-| `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after twenty minutes |
+| `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after eleven minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
+| `migration/…` | see `services/shared/store/migrations.py` | never |
 | `credit…` | store credit: see `credit.py` | never |
 | `job/…`, `worker/…`, `begun/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
 a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.
 
-Leases delete the records that live for a certain time. Keys name a user by id, and an email by a pseudonym
+Records that live for a certain time have a TTL. Keys name a user by id, and an email by a pseudonym
 (`email_index.py`).
 Inverted numbers have 16 digits, so that the newest record comes first. User 0 never exists. Events about unknown
 accounts are stored under it, so that they cost as much as events about real ones.

@@ -23,5 +23,6 @@ class Service(StrEnum):
 
 def from_reserve(service: Service) -> kvstore.Delete:
     """Return a no-op write that lets a transaction pass even if the store is full: the store has a reserve for those
-    that delete something. Use it only for records that revoke somebody's access, or erase their data."""
+    that delete something. Use it only for records that revoke somebody's access or erase their data, and for
+    migrations."""
     return kvstore.Delete(service.prefix + b"nothing")
