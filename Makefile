@@ -73,7 +73,7 @@ comma := ,
 
 # `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run
-	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo.run --stores $(or $(STORES),1)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
 
 shop: $(VENV)/installed-to-run
 	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL"

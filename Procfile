@@ -5,7 +5,7 @@ redis: kvstore redis --listen 127.0.0.1:6380 --endpoints "kvstore://127.0.0.1:74
 console: kvstore console --listen 127.0.0.1:7400 --endpoints 127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423
 users: python -m services.users --port 8001 --metrics-port 8005 --orders-url http://127.0.0.1:8002 --trusted-proxy 127.0.0.1 --no-second-factor --store-credit
 orders: python -m services.orders --port 8002 --metrics-port 8006 --mail-directory data/mail --users-url http://127.0.0.1:8001 --trusted-proxy 127.0.0.1
-psp: python -m services.admin sandbox-psp --port 8003 --webhook-url http://127.0.0.1:8002/v1/webhooks/sandbox
+psp: python -m demo sandbox-psp --port 8003 --webhook-url http://127.0.0.1:8002/v1/webhooks/sandbox
 worker: python -m services.orders worker --metrics-port 8004
-pages: python -m services.pages --port 8000 --demo data --console-url http://127.0.0.1:7400
-demo: python -m services.admin demo --redis 127.0.0.1:6380 --pages-url http://127.0.0.1:8000 --console-url http://127.0.0.1:7400 --stay
+pages: python -m services.pages --port 8000 --extension demo.page.page:open_demo --console-url http://127.0.0.1:7400
+demo: python -m demo scenario --redis 127.0.0.1:6380 --pages-url http://127.0.0.1:8000 --console-url http://127.0.0.1:7400 --stay

@@ -17,6 +17,7 @@ from typing import Final
 import click
 from honcho.environ import parse_procfile
 
+from demo.sandbox import PROVIDERS
 from services.admin.supervisor import LOGS, supervise
 from services.shared.local_shop import FIRST, OF_USERS, USERS_STORE
 from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
@@ -27,14 +28,14 @@ REDIS: Final = "redis"  # the access key of `kvstore redis`
 DEMO: Final = "demo"  # its name in the Procfile
 # For the order service and its worker, unless the environment has these variables.
 _WAYS_TO_PAY: Final = {
-    "PAYMENT_PROVIDERS": "sandbox sandbox_page sandbox_qr bank_transfer cash_on_delivery store_credit",
+    "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
     "BANK_TRANSFER_INSTRUCTIONS": "kvstore shop (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
 }
 
 
 @click.command()
 @click.option("--stores", type=click.IntRange(1, 2), default=1, help="1: one cluster. 2: one for each service.")
-def main(stores: int) -> None:
+def run(stores: int) -> None:
     """Run all processes of the Procfile until Ctrl-C, or until one of them ends."""
     if refusal := _why_not_this_data(stores):
         sys.exit(refusal)
@@ -76,7 +77,3 @@ def _run(stores: int) -> int:
     if not code:
         print(f"\nStopped. `{_make_run(stores)}` continues with the same data. `rm -r data` deletes it.")
     return code
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,5 @@
-"""`python -m services NAME`: a short way to the command of each service, and to the tools. It loads only that one."""
+"""`python -m services NAME`: a short way to the command of each service, and to those for operators. It loads only that
+one."""
 
 from __future__ import annotations
 
@@ -18,7 +19,6 @@ _COMMANDS: Final = {
     **{name: ("admin", name) for name in ("access", "audit", "check-provider", "reconcile-credit")},
     "import": ("admin", "import_products"),
     "export": ("admin", "export_products"),
-    **{name: ("admin", name) for name in ("demo", "flash-sale", "sandbox-psp", "seed", "shoppers")},
 }
 
 
@@ -38,7 +38,7 @@ class _Lazy(click.Group):
 
 @click.group(cls=_Lazy, context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """The shop: a user service, an order service with its workers, the pages, and tools.
+    """The shop: a user service, an order service with its workers, the pages, and commands for operators.
 
     You can run any number of each. `python -m services users` is the same as `python -m services.users`, and
     `python -m services audit` the same as `python -m services.admin audit`.

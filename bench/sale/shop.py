@@ -43,10 +43,11 @@ from services.users.authentication.signing_keys import SIGNING_KEYS
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python
 from tests.support.rig.shop import (
+    SANDBOX_BOOKS,
     ServiceProcess,
     Shop,
     WorkerProcess,
-    sandbox_options,
+    sandbox_variables,
 )
 
 ADMIN = "bench"  # the name of our access key
@@ -109,9 +110,9 @@ class OurShop:
             yield count
 
     def audit(self, sales: int) -> str:
-        setup, options = self._setup, ("--json", "--declined-cards=0", *sandbox_options(self._setup.provider_url))
+        setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_BOOKS)
         command = python("services", "audit", "--endpoints", self._url("audit"), *options)
-        environment = os.environ | setup.environment
+        environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
         done = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
         if done.returncode != 0:
             raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
@@ -134,15 +135,16 @@ class OurShop:
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
     def _start_programs(self) -> None:
-        setup, provider = self._setup, sandbox_options(self._setup.provider_url)
-        shop = Shop({Service.ORDERS: self._cluster}, setup.environment, setup.directory)
+        setup = self._setup
+        variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
+        shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
         self._ends.callback(shop.stop)
         # Few customers place all orders. So they get no daily limit, and may have many cards open at once.
-        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", "--users-url=", *provider]
+        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", "--users-url="]
         service = ServiceProcess("orders", self._url("orders"), setup.directory, *options, port=setup.port)
         self._roles |= {"orders": [shop.add("orders", service)], "worker": []}
         for name in (f"worker-{number}" for number in range(setup.workers)):
-            worker = WorkerProcess(self._url("worker"), setup.directory, *provider, name=name)
+            worker = WorkerProcess(self._url("worker"), setup.directory, name=name)
             self._roles["worker"].append(shop.add(name, worker))
         asyncio.run(shop.start(*shop.services))
 

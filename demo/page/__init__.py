@@ -2,8 +2,8 @@
 
 | file | content |
 |---|---|
-| `page.py` | the page itself. The other files know neither HTML nor HTTP |
-| `controls.py` | the interface of its buttons |
-| `demo_controls.py` | what the buttons do |
+| `page.py` | the page itself, as an extension of the shop's pages. Begin here |
+| `state.py` | what it shows |
+| `controls.py` | what the buttons do |
 | `local_cluster.py` | the processes of `kvstore dev` |
 """

@@ -1,6 +1,6 @@
 """The buttons of the page `/demo` in the shop of `make run`: kill a node, and start a flash sale.
 
-The sale runs in a child process, `python -m services flash-sale`. So its buyers do not slow the pages down, and only
+The sale runs in a child process, `python -m demo flash-sale`. So its buyers do not slow the pages down, and only
 the child reads the access key of the user service. Its standard input is a pipe, so it also ends if this process is
 killed.
 """
@@ -20,8 +20,8 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore
-from demo.page.controls import ControlRefused, Node, Sale
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.page.state import ControlRefused, Node, Sale
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
@@ -30,9 +30,9 @@ _decode_sale = msgspec.json.Decoder(Sale).decode
 
 
 class DemoControls:
-    """The `Controls` of the cluster that `kvstore dev` runs in `data_dir`. Any access key is enough for `store`.
+    """The buttons for the cluster that `kvstore dev` runs in `data_dir`. Any access key is enough for `store`.
 
-    `sale_options` are further options of `python -m services flash-sale`."""
+    `sale_options` are further options of `python -m demo flash-sale`."""
 
     def __init__(
         self, store: kvstore.Client, data_dir: str, users_url: str, orders_url: str, sale_options: Sequence[str] = ()
@@ -120,7 +120,7 @@ class DemoControls:
         """Raises `DemoFailed`, `kvstore.StartupError` and OSError."""
         url = dev_store(self._data_dir, of_users=True).url(_SALE_KEY)
         return await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "services", "flash-sale", "--with-parent", *self._sale_options,
+            sys.executable, "-m", "demo", "flash-sale", "--with-parent", *self._sale_options,
             env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
 

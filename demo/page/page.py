@@ -1,6 +1,8 @@
 """The page of the demo: anybody on this machine may kill a node, start a flash sale, and read the emails.
 
 It shows only what its buttons need. `kvstore console` shows the cluster.
+
+    python -m services pages --extension demo.page.page:open_demo
 """
 
 from __future__ import annotations
@@ -9,36 +11,93 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncGenerator
+from pathlib import Path
 from typing import Final
 
-from demo.page.controls import ControlRefused, Controls, Sale
+from aiohttp import web
+
+import kvstore
+from demo.page.controls import DemoControls
+from demo.page.state import ControlRefused, Sale
+from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from services.pages import plots
-from services.pages.rendering import View
+from services.pages.extension import Extension
+from services.pages.rendering import STYLE, View
 from services.pages.routing import Page, Who
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.visit import Visit
+from services.pages.visitor.cookie import is_own_host
+from services.pages.visitor.visit import Site, TestCard, Visit
+from services.pages.wording import N_
 from services.shared.emails.writing import paragraphs_of
+from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
+from services.shared.local_shop import FIRST
 
 _REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
 _EMAILS_SHOWN: Final = 30
 _EMAILS_READ: Final = 1000  # to find those of one receiver. Each is a file
 _MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
+_HERE: Final = Path(__file__).parent
+_STYLE: Final = STYLE + (_HERE / "style.css").read_bytes()
+TEST_CARDS: Final = {
+    CARD.name: (
+        TestCard("tok_ok", "4242", N_("Pays at once")),
+        TestCard("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),
+        TestCard("tok_declined", "0002", N_("The bank declines it")),
+    ),
+    PAGE.name: (),
+    QR_CODE.name: (),
+}
+_REFUSALS: Final = {
+    "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
+    "unknown_node": N_("The cluster has no such node."),
+    "node_down": N_("This node is down already."),
+    "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
+    "sale_running": N_("A flash sale is running already."),
+}
+
+
+class _Refusal(Refusal):
+    def __init__(self, code: str, status: int) -> None:
+        super().__init__(code, status)
+        self.text = _REFUSALS[code]
+
+
+def open_demo(store: kvstore.Client, site: Site) -> Extension:
+    """Return the demo's page for the shop of `make run`, and the sandbox's test cards."""
+    controls = DemoControls(store, str(FIRST.directory), site.users_url, site.orders_url)
+    pages = DemoPage(controls).pages()
+    return Extension(pages=pages, overrides=_HERE, test_cards=TEST_CARDS, admit=_admit, close=controls.close)
+
+
+def _admit(request: web.Request) -> None:
+    # A stranger's site can give its own name the address 127.0.0.1 (DNS rebinding), and then press the buttons.
+    # Through a proxy, anybody can send a local name. The demo's emails have links that give accounts and orders away.
+    if not is_own_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
+        raise _Refusal("wrong_host", 421)
+
+
+async def _read_style(visit: Visit) -> web.Response:
+    return web.Response(body=_STYLE, content_type="text/css", charset="utf-8")
 
 
 class DemoPage:
-    def __init__(self, controls: Controls) -> None:
+    def __init__(self, controls: DemoControls) -> None:
         self._controls = controls
         self._killed_s: deque[float] = deque(maxlen=_MARKS_MAX)
 
     def pages(self) -> list[Page]:
         actions = {"kill": self._kill, "sale": self._start_sale}
-        return [Page("/demo", self._show, Who.ANYONE, actions, _changes), Page("/demo/mails", self._show_emails)]
+        return [
+            Page("/demo", self._show, Who.ANYONE, actions, _changes),
+            Page("/demo/mails", self._show_emails),
+            Page("/demo/style.css", _read_style, is_file=True),
+        ]
 
     async def _show_emails(self, visit: Visit) -> View:
         to = visit.parameter("to")
         messages = [message for message in await self._controls.mails(_EMAILS_READ) if to in ("", message.to)]
-        return View("demo_mails.html", mails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
+        return View("demo_emails.html", mails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()
@@ -52,14 +111,14 @@ class DemoPage:
         try:
             await self._controls.kill(visit.text("node"))
         except ControlRefused as refused:
-            raise Refusal(refused.code, 409) from None
+            raise _Refusal(refused.code, 409) from None
         self._killed_s.append(time.time())
 
     async def _start_sale(self, visit: Visit) -> None:
         try:
             await self._controls.start_sale()
         except ControlRefused as refused:
-            raise Refusal(refused.code, 409) from None
+            raise _Refusal(refused.code, 409) from None
 
 
 async def _changes(visit: Visit) -> AsyncGenerator[None, None]:

@@ -1,15 +1,10 @@
-"""The buttons of the page `/demo`: kill a node, and start a flash sale.
-
-This is only their interface. A real shop does not have them. `demo_controls.py` has those of `make run`.
-"""
+"""What the page `/demo` shows: the nodes, a flash sale, and why a button has done nothing."""
 
 from __future__ import annotations
 
-from typing import Literal, Protocol
+from typing import Literal
 
 from msgspec import Struct
-
-from services.shared.emails.mailers import EmailMessage
 
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
 NodeRole = Literal["leader", "follower", "down"]
@@ -62,23 +57,3 @@ class Sale(Struct, frozen=True):
     @property
     def is_over(self) -> bool:
         return self.state in ("done", "failed")
-
-
-class Controls(Protocol):
-    async def nodes(self) -> list[Node]:
-        """Return the nodes that can be killed. There are none if the cluster has not started."""
-
-    async def kill(self, name: str) -> None:
-        """Kill the process of a node. Raises `ControlRefused`: `unknown_node`, `node_down`, `would_lose_quorum`."""
-
-    async def start_sale(self) -> None:
-        """Start a flash sale, and return at once. Raises `ControlRefused`: `sale_running`."""
-
-    async def sale(self) -> Sale | None:
-        """Return the newest sale from memory, or None if there was none yet."""
-
-    async def mails(self, count: int) -> list[EmailMessage]:
-        """Return at most `count` emails of the shop, the newest first."""
-
-    async def close(self) -> None:
-        """Stop a sale that is running."""

@@ -1,5 +1,10 @@
 """The adapter of the sandbox (`demo/sandbox`), over HTTP. Use it as an example for other adapters.
 
+    python -m services orders --provider demo.sandbox.adapter:open_sandbox
+
+The shop and the sandbox share two secrets: SANDBOX_PSP_API_KEY and SANDBOX_PSP_WEBHOOK_SECRETS, which may be several
+with spaces in between. `services/shared/private_files.py` says where they come from.
+
 | answer to a request | meaning |
 |---|---|
 | 2xx with a valid body | a result |
@@ -13,8 +18,10 @@ POST.)
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -22,6 +29,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from demo.sandbox import SANDBOX_URL
 from services.contracts.orders import HoldReason, PaymentFlow
 from services.orders.providers.provider import (
     LIST_MAX,
@@ -51,7 +59,7 @@ from services.orders.providers.provider import (
     payment_key,
 )
 from services.shared.events import signatures
-from services.shared.private_files import Renewed, newest
+from services.shared.private_files import Renewed, newest, renewed_secret
 from services.shared.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
@@ -395,3 +403,27 @@ def _decline_code(code: str) -> DeclineCode:
         return DeclineCode(code)
     except ValueError:
         return DeclineCode.OTHER
+
+
+class SandboxSecrets(NamedTuple):
+    """Each function returns what the secret is now."""
+
+    api_key: Callable[[], str]
+    webhook_secrets: Callable[[], list[str]]
+
+
+def sandbox_secrets() -> SandboxSecrets:
+    """Return the secrets that the shop and the sandbox share. Raises `kvstore.StartupError`."""
+    return SandboxSecrets(
+        renewed_secret("SANDBOX_PSP_API_KEY", str), signatures.configured_secrets("SANDBOX_PSP_WEBHOOK_SECRETS")
+    )
+
+
+def open_sandbox(session: aiohttp.ClientSession, url: str = "", method: Method = CARD) -> SandboxProvider:
+    """Return the adapter of the sandbox at `url`, or at SANDBOX_PSP_URL. Raises `kvstore.StartupError`."""
+    url = url or os.environ.get("SANDBOX_PSP_URL") or SANDBOX_URL
+    return SandboxProvider(session, url, *sandbox_secrets(), method=method)
+
+
+open_sandbox_page: Final = partial(open_sandbox, method=PAGE)
+open_sandbox_qr: Final = partial(open_sandbox, method=QR_CODE)

@@ -20,12 +20,12 @@ from aiohttp import web
 from msgspec import Struct
 
 from demo.sandbox.acquirer import Acquirer
+from demo.sandbox.adapter import sandbox_secrets
 from demo.sandbox.app import create_app
 from demo.sandbox.books import Books
 from demo.sandbox.failures import Failures, Settings
 from demo.sandbox.journal import JournalDamaged
 from demo.sandbox.webhooks import AT_ONCE_MAX, Webhooks
-from services.orders.providers.loading import sandbox_secrets
 from services.shared.http.connections import BoundedRunner, outgoing, raise_descriptor_limit
 from services.shared.private_files import Renewed
 from services.shared.serving.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
@@ -53,7 +53,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run_command(*, seed: int, rates: tuple[str, ...], **more: Any) -> None:
-    """Run `python -m services sandbox-psp` with the options from the command line. Raises `CannotServe`, ValueError,
+    """Run `python -m demo sandbox-psp` with the options from the command line. Raises `CannotServe`, ValueError,
     and `kvstore.StartupError` if it cannot get its secrets."""
     configure_logs("sandbox-psp")
     run(Options(**sandbox_secrets()._asdict(), settings=settings_of(seed, rates), **more))

@@ -1,1 +1,1 @@
-"""`python -m services demo`: shows what the shop can do, also while the store loses its leader."""
+"""`python -m demo scenario`: shows what the shop can do, also while the store loses its leader."""

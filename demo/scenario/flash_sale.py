@@ -26,8 +26,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from demo.page.controls import Sale
 from demo.page.local_cluster import DemoFailed
+from demo.page.state import Sale
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from demo.shoppers.tally import Tally

@@ -1,4 +1,4 @@
-"""`python -m services flash-sale`. All tools import this file, so it imports the sale only when that runs."""
+"""`python -m demo flash-sale`. All tools import this file, so it imports the sale only when that runs."""
 
 from __future__ import annotations
 

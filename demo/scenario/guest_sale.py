@@ -13,7 +13,7 @@ from demo.shoppers.client import ServiceClient
 from services.contracts.invoices import number_text
 from services.contracts.orders import GuestOrderBody
 
-_COUPON: Final = "WELCOME10"  # `python -m services seed` loads it
+_COUPON: Final = "WELCOME10"  # `python -m demo seed` loads it
 
 
 async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:

@@ -34,6 +34,7 @@ from rich.markup import escape
 
 import kvstore
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.sandbox import PROVIDERS
 from demo.scenario.guest_sale import invoice_of, sell_to_guest
 from demo.scenario.order_life import OrderLife, post, stock_of
 from demo.scenario.report import Report, Step
@@ -228,7 +229,7 @@ class _Scenario:
         await OrderLife(report, customer, staff, SKU, PRICE).run()
         if pages_url:
             with report.step("load test products") as step:
-                await _run("seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
+                await _run("demo", "seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
                 await _draw_cup(self._session, orders_url, await staff.token())
                 step.detail = f"{_PRODUCTS} products with pictures"
             await self._sell_to_guest(orders, pages_url)
@@ -384,13 +385,14 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
 
 async def _audit(psp_url: str, stores: dict[str, str]) -> str:
     """Run the auditor, and return a summary. Raises `DemoFailed` if it finds a violation."""
-    return (await _run("audit", "--psp-url", psp_url, **stores)).decode().splitlines()[-1].removesuffix(".")
+    output = await _run("services", "audit", "--provider", PROVIDERS[0], SANDBOX_PSP_URL=psp_url, **stores)
+    return output.decode().splitlines()[-1].removesuffix(".")
 
 
-async def _run(command: str, *arguments: str, **variables: str) -> bytes:
-    """Run another command of `python -m services`, and return its output. Raises `DemoFailed`."""
+async def _run(package: str, command: str, *arguments: str, **variables: str) -> bytes:
+    """Run `python -m PACKAGE COMMAND`, and return its output. Raises `DemoFailed`."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services", command, *arguments,
+        sys.executable, "-m", package, command, *arguments,
         env=os.environ | variables,  # not in the command line, because they may hold secrets
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -402,7 +404,7 @@ async def _run(command: str, *arguments: str, **variables: str) -> bytes:
         raise
     if process.returncode:
         said = (out or err).decode()[:2000]
-        raise DemoFailed(f"`python -m services {command}` returned {process.returncode}: {said}")
+        raise DemoFailed(f"`python -m {package} {command}` returned {process.returncode}: {said}")
     return out
 
 

@@ -1,1 +1,1 @@
-"""Test data: a catalogue and customers (`python -m services seed`). The same seed always gives the same data."""
+"""Test data: a catalogue and customers (`python -m demo seed`). The same seed always gives the same data."""

@@ -1,4 +1,4 @@
-"""`python -m services seed`: loads the test data with a progress bar, and prints how to use them."""
+"""`python -m demo seed`: loads the test data with a progress bar, and prints how to use them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Simulated customers and staff, who use the services over HTTP as people would: `python -m services shoppers`.
+"""Simulated customers and staff, who use the services over HTTP as people would: `python -m demo shoppers`.
 
 | file | content |
 |---|---|

@@ -1,4 +1,4 @@
-"""`python -m services shoppers`: runs a simulation, shows its progress, and prints a report."""
+"""`python -m demo shoppers`: runs a simulation, shows its progress, and prints a report."""
 
 from __future__ import annotations
 

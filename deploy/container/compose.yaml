@@ -1,4 +1,4 @@
-# Three nodes with backup, console and Redis gateways, the shop, a payment provider that moves no money, and a proxy:
+# Three nodes with backup, console and Redis gateways, the shop, and a proxy:
 #
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
@@ -84,8 +84,6 @@ services:
         secret USERS_EVENTS_SECRET users orders
         secret STORE_CREDIT_SECRET users orders worker
         secret PAGES_SECRET pages
-        secret SANDBOX_PSP_API_KEY orders worker psp
-        secret SANDBOX_PSP_WEBHOOK_SECRETS orders worker psp
 
   # Gives each program an access key, which its certificate proves. Until the store is ready, this fails and starts again.
   access:
@@ -198,8 +196,8 @@ services:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-}
-      SANDBOX_PSP_URL: http://psp:8003
-      PAYMENT_PROVIDERS: sandbox store_credit
+      PAYMENT_PROVIDERS: bank_transfer store_credit
+      BANK_TRANSFER_INSTRUCTIONS: ${BANK_TRANSFER_INSTRUCTIONS:-This shop has no bank account. Send no money.}
       STORE_CREDIT_URL: http://users:8001
     networks:
       default: {ipv4_address: 172.30.74.4}
@@ -219,8 +217,8 @@ services:
       - worker:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/worker.pem
-      SANDBOX_PSP_URL: http://psp:8003
-      PAYMENT_PROVIDERS: sandbox store_credit
+      PAYMENT_PROVIDERS: bank_transfer store_credit
+      BANK_TRANSFER_INSTRUCTIONS: ${BANK_TRANSFER_INSTRUCTIONS:-This shop has no bank account. Send no money.}
       STORE_CREDIT_URL: http://users:8001
     command: python -m services.orders worker --metrics-port 8004
     healthcheck:
@@ -243,14 +241,6 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz"]
       interval: 10s
-  psp:
-    <<: *service
-    volumes:
-      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/psp}}
-      - psp:/data
-    command: >
-      python -m services.admin sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
-      --webhook-url http://orders:8002/v1/webhooks/sandbox
 
   proxy:
     image: nginxinc/nginx-unprivileged:1.28
@@ -292,4 +282,3 @@ volumes:
   orders:
   worker:
   pages:
-  psp:

@@ -18,7 +18,7 @@ units_of() {
         store) echo kvstore-node.service kvstore-redis.service kvstore-console.service \
             kvstore-backup.service kvstore-backup-check.service kvstore-backup-check.timer ;;
         users | pages) echo "kvstore-shop-$1.service" ;;
-        orders) echo kvstore-shop-orders.service kvstore-shop-worker.service kvstore-shop-sandbox-psp.service ;;
+        orders) echo kvstore-shop-orders.service kvstore-shop-worker.service ;;
         *) echo "There is no part $1. Choose from: store users orders pages" >&2 && return 2 ;;
     esac
 }

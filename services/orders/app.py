@@ -47,7 +47,7 @@ from services.orders.payments.results import PaymentResults
 from services.orders.prices.pricing import Pricing
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.privacy.export import ExportEndpoints
-from services.orders.providers.loading import OpenProvider, open_sandbox
+from services.orders.providers.loading import OpenProvider
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import read_restore, watch_for_restores
@@ -89,7 +89,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
-    providers: Sequence[OpenProvider] = (open_sandbox,)
+    providers: Sequence[OpenProvider] = ()
     return_origins: Sequence[str] = ()  # where a `return_url` may lead, besides the shop's own pages
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()

@@ -24,25 +24,21 @@ from services.shared.command_line import (
     webhook_network_option,
 )
 from services.shared.emails.options import email_options, open_email
-from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
+from services.shared.local_shop import ORDERS_PORT, USERS_URL
 from services.shared.options import print_done
 from services.shared.serving.serve import check_service_url
 from services.shared.store.owners import Service
 
 
 def provider_options(command: F) -> F:
-    command = click.option(
-        "--psp-url", envvar="SANDBOX_PSP_URL", default=SANDBOX_URL, show_default=True,
-        help="Address of the sandbox payment provider.",
-    )(command)  # fmt: skip
     return click.option(
         "--provider",
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
         help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own."
-        " Repeat it"
-        " for several. The service and its workers need the same ones. Default: sandbox.",
+        " Repeat it for several. The service and its workers need the same ones. Default: bank_transfer, if"
+        " BANK_TRANSFER_INSTRUCTIONS is set.",
     )(command)
 
 
@@ -89,7 +85,6 @@ def main(
     users_url: str,
     language: str,
     providers: tuple[str, ...],
-    psp_url: str,
     return_origins: tuple[str, ...],
     pay_within_minutes: float,
     order_pieces: int,
@@ -113,12 +108,11 @@ def main(
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
       USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
       PAYMENT_PROVIDERS            instead of --provider, with spaces between the names
-      SANDBOX_PSP_API_KEY          for the sandbox provider. Default: a file in data/secrets
-      SANDBOX_PSP_WEBHOOK_SECRETS  the same
+      BANK_TRANSFER_INSTRUCTIONS   your bank account, as customers read it
     """
     from services.orders.app import Settings, create_app
     from services.orders.emails.template_values import EXAMPLES
-    from services.orders.providers.loading import load_providers
+    from services.orders.providers.loading import default_providers, load_providers
     from services.shared.events.signatures import users_secrets
 
     if users_url:
@@ -130,7 +124,7 @@ def main(
         users_url=users_url,
         language=language,
         users_secrets=users_secrets(),
-        providers=load_providers(providers, psp_url),
+        providers=load_providers(providers or default_providers()),
         return_origins=return_origins,
         pay_within_s=pay_within_minutes * 60,
         limits=Limits(order_pieces=order_pieces),
@@ -156,7 +150,6 @@ def main(
 def worker(
     endpoints: str,
     providers: tuple[str, ...],
-    psp_url: str,
     metrics_port: int | None,
     metrics_host: str,
     insecure: bool,
@@ -169,13 +162,13 @@ def worker(
     A worker is a part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
     secrets of the payment providers.
     """
-    from services.orders.providers.loading import load_providers
+    from services.orders.providers.loading import default_providers, load_providers
     from services.orders.worker import Listener, run_worker
     from services.shared.telemetry.logs import configure_logs
 
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
-    run_worker(endpoints, load_providers(providers, psp_url), stop_seconds, listener)
+    run_worker(endpoints, load_providers(providers or default_providers()), stop_seconds, listener)
 
 
 @main.command("rotate-master-key")

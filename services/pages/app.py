@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from urllib.parse import urlsplit
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import aiohttp
 from aiohttp import web
+from msgspec.structs import replace
 
 import kvstore
-from demo.page.controls import Controls
-from demo.page.page import DemoPage
 from services.contracts.shop import FRESH_S, KnownShop
 from services.pages import invoices
+from services.pages.extension import OpenExtension
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
 from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, restore, setup
@@ -67,8 +67,6 @@ def checked_site(
     public_url: str,
     time_zone: str,
     console_url: str,
-    *,
-    is_demo: bool,
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
@@ -89,7 +87,6 @@ def checked_site(
         public_url=public_url.rstrip("/"),
         zone=zone,
         console_url=console_url,
-        is_demo=is_demo,
     )
 
 
@@ -105,18 +102,17 @@ def create_app(
     limit: Limit | None = None,
     *,
     site: Site,
-    open_controls: Callable[[kvstore.Client], Controls] | None = None,
+    open_extension: OpenExtension | None = None,
 ) -> web.Application:
-    """Make the application. `open_controls` makes the buttons of the demo, and only they use `store`. So the pages
-    start without a store, and are ready without one."""
-    assert site.is_demo == (open_controls is not None)
-    controls = open_controls(store) if open_controls is not None else None
+    """Make the application. Only an extension uses `store`, so the pages start and are ready without a store."""
+    pages = [page for part in _PARTS for page in part.PAGES]
+    extension = open_extension(store, site) if open_extension is not None else None
+    if extension is not None:
+        site = replace(site, overrides=extension.overrides, test_cards=extension.test_cards)
+        pages += extension.pages
     backends = Backends(site)
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
-    pages = [page for part in _PARTS for page in part.PAGES]
-    if controls is not None:
-        pages += DemoPage(controls).pages()
-    app.add_routes(Router(site, backends, limit).routes(pages))
+    app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))
 
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
@@ -126,8 +122,8 @@ def create_app(
             backends.users.session = backends.orders.session = session
             yield
             await backends.renewals.close()
-        if controls is not None:
-            await controls.close()
+        if extension is not None:
+            await extension.close()
 
     app.cleanup_ctx.append(running)
     app.cleanup_ctx.append(beside(partial(_keep_fresh, backends.known_shop)))

@@ -9,7 +9,7 @@ import click
 
 from services.shared.command_line import Command, endpoints_option, serve, serving_options
 from services.shared.local_shop import ORDERS_URL, USERS_URL
-from services.shared.serving.serve import check_service_url, is_loopback
+from services.shared.serving.serve import check_service_url, is_loopback, load_function
 
 
 @click.command(cls=Command)
@@ -21,8 +21,8 @@ from services.shared.serving.serve import check_service_url, is_loopback
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
 @click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
-    "--demo", "demo_dir", default="", metavar="DIRECTORY",
-    help="Let anybody on this machine kill nodes and start a flash sale. Name the --data-dir of `kvstore dev`.",
+    "--extension", default="", metavar="MODULE:FUNCTION",
+    help="Add pages and test cards to a shop that only this machine can reach. See services/pages/extension.py.",
 )  # fmt: skip
 def main(
     users_url: str,
@@ -30,7 +30,7 @@ def main(
     public_url: str,
     time_zone: str,
     console_url: str,
-    demo_dir: str,
+    extension: str,
     **options: Any,
 ) -> None:
     """Run the pages for browsers: the shop and the back office.
@@ -46,13 +46,14 @@ def main(
     Start both services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one
     client.
     """
-    from demo.page.demo_controls import DemoControls
     from services.pages.app import checked_site, create_app
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])
-    site = checked_site(users_url, orders_url, public_url, time_zone, console_url, is_demo=bool(demo_dir))
-    if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
-        raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
-    controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)
-    serve("pages", partial(create_app, site=site, open_controls=controls if demo_dir else None), **options)
+    site = checked_site(users_url, orders_url, public_url, time_zone, console_url)
+    if extension and (not is_loopback(options["host"]) or options["workers"] > 1):
+        raise click.UsageError(
+            "--extension is only for trying the shop. It needs --host 127.0.0.1, and only one worker"
+        )
+    open_extension = load_function(extension) if extension else None
+    serve("pages", partial(create_app, site=site, open_extension=open_extension), **options)

@@ -25,9 +25,9 @@ from services.pages.visitor.visit import Visit
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"
-_STYLE: Final = (_STATIC / "style.css").read_bytes()
+STYLE: Final = (_STATIC / "style.css").read_bytes()
 _SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
-STYLE_PATH: Final = f"/style-{hashlib.sha256(_STYLE).hexdigest()[:12]}.css"
+STYLE_PATH: Final = f"/style-{hashlib.sha256(STYLE).hexdigest()[:12]}.css"
 _SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
 # Only a larger page is compressed, such as an order of 250 lines. The size of a compressed page can betray its secrets
 # to somebody who listens to the network and can put text into the page (BREACH). A page repeats the parameters of
@@ -54,7 +54,7 @@ class View:
         notice = ""
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
-        template = _environment(visit.reader.language).get_template(self._template)
+        template = _environment(visit.reader.language, visit.site.overrides).get_template(self._template)
         page = template.render(self._values, visit=visit, reader=visit.reader, notice=notice)
         return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
 
@@ -69,7 +69,7 @@ class View:
 async def read_style(request: web.Request) -> web.Response:
     """Answer with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
     kept = "public, max-age=31536000, immutable" if request.path == STYLE_PATH else "no-store"
-    return web.Response(body=_STYLE, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
+    return web.Response(body=STYLE, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
 
 
 def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
@@ -84,9 +84,13 @@ def _options(options: tuple[tuple[str, str], ...]) -> Markup:
 
 
 @cache
-def _environment(language: str) -> jinja2.Environment:
+def _environment(language: str, overrides: Path | None) -> jinja2.Environment:
+    loader: jinja2.BaseLoader = jinja2.FileSystemLoader(TEMPLATES)
+    if overrides is not None:
+        original = jinja2.PrefixLoader({"original": loader})
+        loader = jinja2.ChoiceLoader([jinja2.FileSystemLoader(overrides / "templates"), loader, original])
     environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(TEMPLATES),
+        loader=loader,
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         extensions=["jinja2.ext.i18n"],
@@ -94,7 +98,7 @@ def _environment(language: str) -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.install_gettext_translations(translations(language), newstyle=True)  # type: ignore[attr-defined]
+    environment.install_gettext_translations(translations(language, overrides), newstyle=True)  # type: ignore[attr-defined]
     environment.globals.update(
         style_path=STYLE_PATH,
         script=Markup(_SCRIPT),  # noqa: S704  # our own file

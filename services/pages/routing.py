@@ -46,13 +46,12 @@ from services.contracts.orders import LINES_MAX
 from services.pages.live import Streams
 from services.pages.rendering import View, read_style
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.cookie import Cookies, Memory, is_own_host, needs_secure, sent_cookies
+from services.pages.visitor.cookie import Cookies, Memory, needs_secure, sent_cookies
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.localization import LANGUAGES
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
 from services.shared.http.bodies import BODY_BYTES_MAX
-from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.http.client_addresses import counted_client
 from services.shared.http.in_flight import read_body
 from services.shared.http.limits import Limit
@@ -104,9 +103,12 @@ def redirect(address: str) -> web.Response:
 
 
 class Router:
-    """Serves pages. Make one per process."""
+    """Serves pages. Make one per process. `check` sees each request first, and may raise `Refusal`."""
 
-    def __init__(self, site: Site, backends: Backends, limit: Limit | None) -> None:
+    def __init__(
+        self, site: Site, backends: Backends, limit: Limit | None, check: Callable[[web.Request], None] | None
+    ) -> None:
+        self._check = check
         self._site = site
         self._backends = backends
         self._limit = limit
@@ -158,13 +160,8 @@ class Router:
         request = visit.request
         if request.method not in ("GET", "HEAD", "POST"):
             raise Refusal("method_not_allowed", 405)
-        # A stranger's site can give its own name the address 127.0.0.1. Then its scripts could press the buttons.
-        if self._site.is_demo and not is_own_host(request):
-            raise Refusal("wrong_host", 421)
-        # Through a proxy, anybody can send such a name. The demo's emails have links that give accounts and orders
-        # away.
-        if self._site.is_demo and request.path.startswith("/demo") and FORWARDED_FOR in request.headers:
-            raise Refusal("wrong_host", 421)
+        if self._check is not None:
+            self._check(request)
         if page.is_file:
             return
         try:

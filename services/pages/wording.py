@@ -53,9 +53,6 @@ STATES: Final = {
     "partially_received": (N_("Partly received"), "warn"),
     "received": (N_("Received"), "good"),
     "closed": (N_("Closed"), "plain"),
-    "leader": (N_("Leader"), "good"),
-    "follower": (N_("Follower"), "plain"),
-    "down": (N_("Down"), "bad"),
 }
 # An event of a part is told as "Parcel 1: Shipped".
 PARTS: Final = {
@@ -174,17 +171,13 @@ PAYMENT_FAILURES: Final = {
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The bank no longer holds the money."),
 }
-# The titles of the providers that come with the shop. Any other title is shown as its provider gives it.
+# The titles of the providers that come with the shop.
 PROVIDERS: Final = {
-    "sandbox": N_("Test card"),
-    "sandbox_page": N_("Test payment page"),
-    "sandbox_qr": N_("Test QR code"),
     "bank_transfer": N_("Bank transfer"),
     "cash_on_delivery": N_("Cash on delivery"),
     "stripe": N_("Card"),
     "store_credit": N_("Store credit"),
 }
-PAYMENT_TITLES: Final = frozenset(PROVIDERS.values())
 PAYMENT_FLOWS: Final = {
     "redirect": N_("You pay on the page of the payment provider"),
     "qr": N_("You scan a code with your phone"),
@@ -227,7 +220,6 @@ REFUSALS: Final = {
         " 127.0.0.1 on its own computer."
     ),
     "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
-    "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
     "outdated_form": _OUTDATED,
     "no_pieces": N_("Choose at least one piece."),
     "sku_taken": N_("A product with this SKU exists already."),
@@ -239,10 +231,6 @@ REFUSALS: Final = {
     "category_taken": N_("There is a category with this name at this place already."),
     "category_not_empty": N_("There are categories inside of this one. Move or remove them first."),
     "too_many_categories": N_("There would be too many categories, or too many levels of them."),
-    "unknown_node": N_("The cluster has no such node."),
-    "node_down": N_("This node is down already."),
-    "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
-    "sale_running": N_("A flash sale is running already."),
     "invalid_link": N_(
         "This link is not complete, is too old, or was replaced. Open the link in the newest email about your order."
         " A new one may take some minutes to come. If that does not help, please contact the shop."
@@ -382,7 +370,7 @@ LEGAL_TEXTS: Final = {
 
 def refusal_text(refusal: Refusal) -> str:
     """Return the message for a refusal."""
-    return REFUSALS.get(refusal.code, N_("The shop has refused this."))
+    return refusal.text or REFUSALS.get(refusal.code, N_("The shop has refused this."))
 
 
 def page_text(refusal: Refusal, names: Container[str]) -> str:

@@ -11,10 +11,9 @@ from msgspec import Struct
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.owners import Service
 
-USERS_PORT, ORDERS_PORT, SANDBOX_PORT = 8001, 8002, 8003
+USERS_PORT, ORDERS_PORT = 8001, 8002
 USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
-SANDBOX_URL: Final = f"http://127.0.0.1:{SANDBOX_PORT}"
 EXAMPLES: Final = "examples"  # the access key for programs of your own
 USERS_STORE: Final = "users-store"  # with `make run STORES=2`: a directory in `data`, and a line of the Procfile
 

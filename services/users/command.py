@@ -63,7 +63,7 @@ from services.users.erasure.retention import Retention
 )  # fmt: skip
 @click.option(
     "--second-factor/--no-second-factor", default=True, show_default=True,
-    help="Demand a second factor of staff and admins. Turn this off only for a demo or for tests.",
+    help="Demand a second factor of staff and admins. Turn this off only for tests, or to try the shop.",
 )  # fmt: skip
 @click.option(
     "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."

@@ -30,8 +30,11 @@ from pathlib import Path
 
 import click
 
+import demo
 import kvstore
 import services
+from demo.command import main as demo_command
+from demo.sandbox import PROVIDERS
 from kvstore.cli import main as kvstore_command
 from kvstore.client.transport.url import _PARAMETERS
 from services.__main__ import main as services_command
@@ -131,6 +134,7 @@ def cases(url: str) -> Iterator[Case]:
     """Yield the cases of all options, variables and parameters of a URL. If more than two commands share an option, it
     is tried with the first and the last of them."""
     found = dict([*commands(kvstore_command.cli, "kvstore"), *commands(services_command, "services")])
+    found |= {path: command for path, command in commands(demo_command, "demo") if path[-1] != "run"}
     shared: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
     for path, command in found.items():
         for param in command.params:
@@ -141,8 +145,9 @@ def cases(url: str) -> Iterator[Case]:
         for path, param in dict.fromkeys((users[0], users[-1])):
             yield from (Case(path, found[path], param, value) for value in values_for(param))
     # An option's variable has the checks of the option. Only the services read others. One of these commands does.
-    readers = [("services", name) for name in ("users", "orders", "pages", "sandbox-psp", "create-staff", "seed")]
-    source = "".join(file.read_text() for file in (ROOT / "services").rglob("*.py"))
+    readers = [("services", name) for name in ("users", "orders", "pages", "create-staff")]
+    readers += [("demo", "sandbox-psp"), ("demo", "seed")]
+    source = "".join(file.read_text() for folder in ("services", "demo") for file in (ROOT / folder).rglob("*.py"))
     for name in sorted(
         set(re.findall(r'(?:secret\(|variable\(|environ.get\(|: Final = )"([A-Z]+(?:_[A-Z]+)+)"', source))
         | {*MASTER_KEY.values(), *KEY_SERVICE.values()}
@@ -204,9 +209,11 @@ class Run:
         arguments = self.case.arguments()
         is_kvstore = self.case.path[0] == "kvstore"
         sys.argv = [self.case.path[0], *arguments]
-        sys.orig_argv = [sys.executable, "-m", "kvstore.cli.main" if is_kvstore else "services", *arguments]
+        sys.orig_argv = [sys.executable, "-m", "kvstore.cli.main" if is_kvstore else self.case.path[0], *arguments]
         with contextlib.suppress(SystemExit):
-            kvstore_command.main() if is_kvstore else services_command(arguments)
+            kvstore_command.main() if is_kvstore else {"services": services_command, "demo": demo_command}[
+                self.case.path[0]
+            ](arguments)
         sys.stdout.flush()
 
     def output(self) -> str | None:
@@ -242,7 +249,7 @@ def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
 
 def import_everything() -> None:
     """Import what the commands would import. Otherwise each fork does that again."""
-    for package in (kvstore, services):
+    for package in (kvstore, services, demo):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     gc.freeze()
@@ -264,6 +271,7 @@ def main(most: int, seed: int, only: str, also: str) -> None:
             import_everything()
             url = f"kvstore://admin:{_SECRET}@{cluster.endpoints}"
             os.environ.update(SECRETS, KVSTORE_URL=url, STAFF_PASSWORD=_SECRET, SANDBOX_PSP_URL=f"http://{_NOBODY}")
+            os.environ["PAYMENT_PROVIDERS"] = PROVIDERS[0]
             os.chdir(root)
             for line in (f"access add other --timeout {PATIENCE_S}", "backup a-backup", "certs init"):
                 assert kvstore_command.run(line.split()) == 0

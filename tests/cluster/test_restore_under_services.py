@@ -25,7 +25,7 @@ async def shop_for_a_while(shop: Shop, seed: int) -> None:
     code, told = await command(
         "shoppers", "--endpoints", shop.clusters[Service.USERS].endpoints, "--users-url", shop.url("users"),
         "--orders-url", shop.url("orders 1"), "--minutes", "0.03", "--shoppers", "4", "--accounts", "3",
-        "--hot-products", "3", "--seed", str(seed), "--json",
+        "--hot-products", "3", "--seed", str(seed), "--json", main="demo",
     )  # fmt: skip
     assert code == 0, told
     assert json.loads(told)["orders_placed"] > 0

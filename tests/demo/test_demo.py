@@ -28,7 +28,6 @@ from tests.support.rig.shop import (
     SandboxProcess,
     ServiceProcess,
     WorkerProcess,
-    sandbox_options,
 )
 
 KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
@@ -49,7 +48,7 @@ async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3
 
 async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services", "demo", "--json", "--users-url", users,
+        sys.executable, "-m", "demo", "scenario", "--json", "--users-url", users,
         "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -98,7 +97,9 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
     processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
     time."""
     base_port = free_base_port()
-    (orders_port,) = free_ports(1)
+    orders_port, psp_port = free_ports(2)
+    for name, value in sandbox_variables(f"http://127.0.0.1:{psp_port}").items():
+        monkeypatch.setenv(name, value)
     data, killed = tmp_path / "data", []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
@@ -118,17 +119,16 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
                 f"--orders-url=http://127.0.0.1:{orders_port}",
                 wait_for=wait_for,
             ) as users,
-            SandboxProcess(tmp_path, orders_port=orders_port) as psp,
+            SandboxProcess(tmp_path, orders_port=orders_port, port=psp_port) as psp,
             ServiceProcess(
                 "orders",
                 first.url("orders"),
                 tmp_path,
                 f"--users-url={users.url}",
-                *sandbox_options(psp.url),
                 port=orders_port,
                 wait_for=wait_for,
             ) as orders,
-            WorkerProcess(first.url("worker"), tmp_path, *sandbox_options(psp.url)) as worker,
+            WorkerProcess(first.url("worker"), tmp_path) as worker,
         ):
             statistics = await demo(tmp_path, users.url, orders.url, psp.url)
             assert statistics["passed"] is True
@@ -165,7 +165,7 @@ async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[a
     """Run the processes of `make run` with another Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "demo.run", *arguments,
+        sys.executable, "-m", "demo", "run", *arguments,
         cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip

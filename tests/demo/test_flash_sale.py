@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 import kvstore
-from demo.page.controls import ControlRefused, Controls, Sale
-from demo.page.demo_controls import DemoControls
+from demo.page.controls import DemoControls
 from demo.page.local_cluster import DevCluster, DevNode
+from demo.page.state import ControlRefused, Sale
 from demo.scenario.flash_sale import FlashSale, SaleOptions, checked
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
@@ -57,7 +57,7 @@ def test_the_result_comes_from_the_orders(
     assert failure in sale.failure
 
 
-async def code_of(controls: Controls, name: str) -> str:
+async def code_of(controls: DemoControls, name: str) -> str:
     try:
         await controls.kill(name)
     except ControlRefused as refused:

@@ -1,4 +1,4 @@
-"""The data that `python -m services seed` creates. The command can be repeated, interrupted, and run twice at once."""
+"""The data that `python -m demo seed` creates. The command can be repeated, interrupted, and run twice at once."""
 
 from __future__ import annotations
 
@@ -226,7 +226,7 @@ async def test_a_password_that_is_too_weak_is_refused(store: kvstore.Client, pas
 async def test_the_command(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster:
         arguments = ("seed", "--endpoints", cluster.endpoints, "--products", "12", "--users", "10")
-        code, out = await command(*arguments, "--json")
+        code, out = await command(*arguments, "--json", main="demo")
         assert code == 0, out
         first = json.loads(out)
         assert (first["products_created"], first["products_existing"]) == (12, 0)
@@ -234,16 +234,16 @@ async def test_the_command(tmp_path: Path) -> None:
         async with cluster.client() as store:
             assert all([decode_product(one.value).pictures async for one in store.scan(prefix=b"orders/product/")])
         assert (first["email"], first["password"]) == (user(1, 1, PASSWORD).account.email, PASSWORD)
-        code, out = await command(*arguments)
+        code, out = await command(*arguments, main="demo")
         assert code == 0, out
         assert "0 new products (12 existed), 0 new users (10 existed)" in out
         assert f'{{"email":"{first["email"]}","password":"{PASSWORD}"}}' in out
-        code, out = await command(*arguments, SEED_PASSWORD="one of their own")
+        code, out = await command(*arguments, SEED_PASSWORD="one of their own", main="demo")
         assert code == 0, out
         assert "keep their own password" in out
-        code, out = await command(*arguments, SEED_PASSWORD="password1")
+        code, out = await command(*arguments, SEED_PASSWORD="password1", main="demo")
         assert code == 1
         assert "common_password" in out
         for wrong in (("--products", "-1"), ("--users", "x"), ("--seed", "s")):
-            code, out = await command("seed", *wrong)
+            code, out = await command("seed", *wrong, main="demo")
             assert code == 2, out

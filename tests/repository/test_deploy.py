@@ -204,7 +204,7 @@ def test_each_program_has_its_own_user_ports_and_secrets(name: str) -> None:
 
     compose = COMPOSE.read_text()
     given = {secret for secret, names in re.findall(r"^ +secret ([A-Z_]+) (.*)", compose, re.M) if name in names}
-    assert {secret for secret in given if not secret.startswith("SANDBOX_")} == SECRETS[name]
+    assert given == SECRETS[name]
     volumes = yaml.safe_load(compose)["services"][name]["volumes"]
     seen = {volume if isinstance(volume, str) else volume["volume"]["subpath"] for volume in volumes}
     assert seen == {f"for/{name}", f"secrets/{name}", f"{name}:/data"}

@@ -81,6 +81,12 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in needed
 
 
+def test_neither_the_services_nor_a_deployment_name_the_demo() -> None:
+    named = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
+    found = subprocess.run(named, cwd=ROOT, capture_output=True, text=True)
+    assert (found.stdout, found.returncode) == ("", 1)
+
+
 def pinned_versions() -> dict[str, str]:
     """Return the version of each package in constraints.txt."""
     lines = (ROOT / "constraints.txt").read_text().splitlines()

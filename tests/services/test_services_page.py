@@ -188,7 +188,7 @@ async def test_the_example_of_a_provider_takes_money(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _plug_in("shop_payments", tmp_path, monkeypatch)
-    (open_provider,) = load_providers(["shop_payments:open_provider"], "")
+    (open_provider,) = load_providers(["shop_payments:open_provider"])
     secrets = tmp_path / "payments.json"
     monkeypatch.setenv("SHOP_PAYMENTS", str(secrets))
 

@@ -28,9 +28,9 @@ from msgspec import Meta, Struct
 from bench.peers.web.batches import Batches
 from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_response
 from bench.peers.web.tokens import Refused
+from demo.sandbox.adapter import open_sandbox
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.orders import LINES_MAX
-from services.orders.providers.loading import open_sandbox
 from services.orders.providers.provider import InvalidWebhook, News, Provider
 from services.shared.problems import Problem
 from services.shared.serving.serve import collect_garbage_seldom

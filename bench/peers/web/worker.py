@@ -20,7 +20,7 @@ import uvloop
 
 from bench.peers.web.batches import Batches
 from bench.peers.web.orders import open_pool
-from services.orders.providers.loading import open_sandbox
+from demo.sandbox.adapter import open_sandbox
 from services.orders.providers.provider import (
     Authorise,
     Declined,

@@ -1,5 +1,5 @@
 # The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
-# what your payment provider needs. Add the provider's module to the image, and name it with --provider.
+# BANK_TRANSFER_INSTRUCTIONS or what another payment provider needs (docs/shop/payments.md).
 # For mails about orders, it also has MAIL_URL (docs/shop/emails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1

@@ -9,23 +9,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
 import socket
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+import aiohttp
 import click
 
 import kvstore
 from services.admin.supervisor import supervise
 from services.contracts.email_addresses import email_or_none
+from services.orders.providers.loading import BUILT_IN, load_providers
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
-from services.shared.serving.serve import is_loopback
+from services.shared.serving.serve import CannotServe, is_loopback
 
 _SETTINGS: Final = Path("settings.env")
 _FIRST_ADMIN: Final = FIRST.directory / "admin"
@@ -35,9 +39,9 @@ _NEW_SETTINGS: Final = """\
 # The settings of your shop. docs/shop/start.md explains them. This file will have passwords, so keep it to yourself.
 # Remove the # before a line to use it, and keep the quotes. Then stop the shop, and start it again.
 
-# The ways to pay. Without this line, the shop takes only test cards.
-#PAYMENT_PROVIDERS='bank_transfer'
+# Your bank account. With it, customers can pay by bank transfer. For cards, also use the three lines after it.
 #BANK_TRANSFER_INSTRUCTIONS='Your name, IBAN DE00 0000 0000 0000 0000 00'
+#PAYMENT_PROVIDERS='stripe bank_transfer'
 #STRIPE_API_KEY='sk_live_...'
 #STRIPE_WEBHOOK_SECRETS='whsec_...'
 
@@ -55,7 +59,7 @@ _NEW_SETTINGS: Final = """\
 @click.option("--directory", type=click.Path(file_okay=False, path_type=Path), default="my-shop", show_default=True)
 @click.option(
     "--port", type=click.IntRange(1024, 65000), default=8000, show_default=True,
-    help="The port of the pages. The services have the next three.",
+    help="The port of the pages. The services have the next two.",
 )  # fmt: skip
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 def main(email: str, directory: Path, port: int, store_port: int) -> None:
@@ -64,23 +68,24 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
         email = ""
     elif email_or_none(email) is None:
         sys.exit("The first start makes your admin account, and needs your email: make shop EMAIL=you@example.com")
-    for one in (*range(port, port + 4), store_port, store_port + _CLIENT_PORT_ABOVE):
+    for one in (*range(port, port + 3), store_port, store_port + _CLIENT_PORT_ABOVE):
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", one)) == 0:
                 sys.exit(f"Another program has the port {one}. If that is `make run` or `make shop`, stop it first.")
     try:
         make_private_directory(directory)
         os.chdir(directory)
-        variables = {**os.environ, **read_settings(_SETTINGS)}
+        sys.path.insert(0, os.getcwd())  # a provider is loaded as the services load it: from here, with the settings
+        os.environ.update(read_settings(_SETTINGS))
+        variables = dict(os.environ)
         check_payments(variables)
         processes = _processes(variables, email, port, store_port)
-    except (OSError, ValueError, kvstore.StartupError) as error:
+    except (OSError, ValueError, CannotServe, kvstore.StartupError) as error:
         sys.exit(f"Cannot start the shop in {directory}: {error}")
     click.echo(f"Starting your shop. Its settings are in {directory / _SETTINGS}. Ctrl-C stops it.")
     defaults = {
         "SHOP_URL": f"http://127.0.0.1:{port}",
         "STORE_CREDIT_URL": f"http://127.0.0.1:{port + 1}",
-        "SANDBOX_PSP_URL": f"http://127.0.0.1:{port + 3}",
     }
     if code := supervise(processes, defaults | variables, _WELCOME, directory):
         sys.exit(code)
@@ -107,20 +112,22 @@ def read_settings(path: Path) -> dict[str, str]:
     return settings
 
 
-def check_payments(variables: dict[str, str]) -> None:
-    """Raise `kvstore.StartupError` if a shop with a public address would take the sandbox's test cards. Raises
-    ValueError if that address is malformed."""
+def check_payments(variables: Mapping[str, str]) -> None:
+    """Raise `kvstore.StartupError` if a shop with a public address has an outside provider that takes test cards.
+    Raises ValueError if that address is malformed, and `CannotServe` if a provider cannot be opened."""
     host = urlsplit(variables.get("SHOP_URL", "")).hostname
-    if host and not is_loopback(host) and _has_sandbox(variables):
+    # Stripe's test mode is allowed, because its webhooks need a public address. The back office warns of it.
+    outside = [name for name in variables.get("PAYMENT_PROVIDERS", "").split() if name not in BUILT_IN]
+    if host and not is_loopback(host) and (for_tests := asyncio.run(_test_providers(outside))):
         raise kvstore.StartupError(
             f"it takes test cards, so anybody could order at {host} for nothing."
-            f" In {_SETTINGS}, set PAYMENT_PROVIDERS without the sandbox, or SHOP_URL='http://127.0.0.1:8000'"
+            f" In {_SETTINGS}, set PAYMENT_PROVIDERS without {for_tests[0]}, or SHOP_URL='http://127.0.0.1:8000'"
         )
 
 
-def _has_sandbox(variables: dict[str, str]) -> bool:
-    providers = variables.get("PAYMENT_PROVIDERS", "").split() or ["sandbox"]
-    return any(name.partition("_")[0] == "sandbox" for name in providers)
+async def _test_providers(names: list[str]) -> list[str]:
+    async with aiohttp.ClientSession() as session:
+        return [name for name, one in zip(names, load_providers(names), strict=True) if one(session).method.is_test]
 
 
 def _processes(variables: dict[str, str], email: str, port: int, store_port: int) -> dict[str, str]:
@@ -149,8 +156,6 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
             ["services.admin.own_shop.welcome", store.endpoints, email, str(_FIRST_ADMIN), pages, users, orders]
         ),
     }
-    if _has_sandbox(variables):
-        commands["psp"] = f"services sandbox-psp --port {port + 3} --webhook-url {orders}/v1/webhooks/sandbox"
     return {name: f"{shlex.quote(sys.executable)} -m {command}" for name, command in commands.items()}
 
 

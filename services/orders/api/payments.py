@@ -83,7 +83,7 @@ class PaymentInput(RequestBody, frozen=True):
     is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
     browser gets it from the provider."""
 
-    provider: Annotated[str, Meta(max_length=40, examples=["sandbox"])] = ""
+    provider: Annotated[str, Meta(max_length=40, examples=[""])] = ""
     token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
     capture: CaptureMode = CaptureMode.AUTOMATIC
     return_url: ReturnUrl | None = None

@@ -22,16 +22,9 @@ from services.pages.rendering import View
 from services.pages.routing import redirect
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, PAYMENT_FLOWS, PAYMENT_TITLES
+from services.pages.wording import N_, PAYMENT_FLOWS
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds
-_SANDBOX: Final = "sandbox"
-# Another provider of the flow `token` needs its own form, which turns a card into a token (docs/shop/pages.md).
-_TEST_CARDS: Final = (
-    ("tok_ok", "4242", N_("Pays at once")),
-    ("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),
-    ("tok_declined", "0002", N_("The bank declines it")),
-)
 
 
 class Way(NamedTuple):
@@ -41,10 +34,7 @@ class Way(NamedTuple):
     title: str
     effect: str
     is_usable: bool = True
-
-    @property
-    def is_test(self) -> bool:
-        return self.value.partition(":")[0].partition("_")[0] == _SANDBOX
+    is_test: bool = False
 
 
 async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[Way]:
@@ -55,16 +45,20 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: boo
     text, ways, too_small = visit.reader.text, list[Way](), list[Way]()
     methods = await visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=amount, currency=currency)
     for one in methods:
-        title = text(one.title) if one.title in PAYMENT_TITLES else one.title
-        if one.provider == _SANDBOX:
-            ways += [Way(f"{_SANDBOX}:{token}", f"{title} •••• {end}", text(does)) for token, end, does in _TEST_CARDS]
+        title, cards = visit.reader.translated(one.title), visit.site.test_cards.get(one.provider)
+        # Any other provider of the flow `token` needs its own form, which turns a card into a token.
+        if cards:
+            ways += [
+                Way(f"{one.provider}:{card.token}", f"{title} •••• {card.last_digits}", text(card.effect), is_test=True)
+                for card in cards
+            ]
         elif one.provider == credit.PROVIDER and (available := await _credit(visit, currency)) < amount:
             if available > 0:
                 has = visit.reader.money(available, currency)
                 effect = text(N_("You have %(amount)s. Store credit can only pay for a whole order."), amount=has)
                 too_small.append(Way(one.provider, title, effect, is_usable=False))
         elif one.flow is not PaymentFlow.TOKEN and not (as_guest and one.flow.needs_account):
-            ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow])))
+            ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow]), is_test=cards is not None))
     return ways + too_small if ways else []
 
 

@@ -41,7 +41,9 @@ log = structlog.get_logger("services.pages")
 
 class Refusal(Exception):
     """A service or a page has refused a request. `code` is one of `services/shared/problems.py`, or of `wording.py`. If
-    `is_passing` is true, the same request may succeed later."""
+    `is_passing` is true, the same request may succeed later. An extension gives the `text` for its own codes."""
+
+    text = ""
 
     def __init__(
         self,

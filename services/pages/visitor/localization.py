@@ -49,14 +49,19 @@ class AddressForm(NamedTuple):
 class Reader:
     """Writes values for one reader. `zone` is the shop's time zone, or None for that of this machine."""
 
-    def __init__(self, accept_language: str, chosen: str, zone: tzinfo | None) -> None:
+    def __init__(self, accept_language: str, chosen: str, zone: tzinfo | None, overrides: Path | None = None) -> None:
         """`accept_language` is the browser's header. `chosen` is the language that the reader has chosen, or empty."""
         self.language, self._locale = _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen)
         self._zone = zone
+        self._overrides = overrides
 
     def text(self, message: str, **values: object) -> str:
         """Return a message in the reader's language, with its values."""
-        return translations(self.language).gettext(message) % values
+        return self.translated(message) % values
+
+    def translated(self, text: str) -> str:
+        """Return a text in the reader's language if a catalogue has it, and otherwise unchanged."""
+        return text and translations(self.language, self._overrides).gettext(text)
 
     def number(self, value: float, digits: int = 0) -> str:
         return numbers.format_decimal(round(value, digits), locale=self._locale)
@@ -162,12 +167,20 @@ class Reader:
 
 
 @cache
-def translations(language: str) -> NullTranslations:
+def translations(language: str, overrides: Path | None = None) -> NullTranslations:
     """Return the catalogue of one of `LANGUAGES`. It is compiled in memory, so the pages need no build step."""
     if language == "en":
         return NullTranslations()
+    if overrides is None or not (path := overrides / "locale" / f"{language}.po").exists():
+        return _compiled(CATALOGUES / f"{language}.po")
+    catalogue = _compiled(path)
+    catalogue.add_fallback(translations(language, None))
+    return catalogue
+
+
+def _compiled(path: Path) -> GNUTranslations:
     compiled = io.BytesIO()
-    with (CATALOGUES / f"{language}.po").open("rb") as source:
+    with path.open("rb") as source:
         mofile.write_mo(compiled, pofile.read_po(source))
     return GNUTranslations(io.BytesIO(compiled.getvalue()))
 

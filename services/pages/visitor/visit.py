@@ -7,9 +7,10 @@ import re
 import secrets
 import time
 import unicodedata
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping, Sequence
 from datetime import tzinfo
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from aiohttp import web
@@ -42,6 +43,14 @@ _UNANSWERED: Final = ("stale_form", "no_cookie", "needs_https", "held_form")
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
+class TestCard(Struct, frozen=True):
+    """A card of a provider for tests. `effect` says in English what happens to a payment with it."""
+
+    token: str
+    last_digits: str
+    effect: str
+
+
 class Site(Struct, frozen=True, kw_only=True):
     """The settings of the pages.
 
@@ -49,7 +58,9 @@ class Site(Struct, frozen=True, kw_only=True):
     - `public_url`: the address at which browsers reach the pages. If it is empty, the request says it.
     - `zone`: the shop's time zone, or None for that of this machine.
     - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
-    - `is_demo`: there is the page `/demo`, and anybody may use its buttons.
+    - `overrides`: a directory whose `templates/` and `locale/` take precedence over ours. There, `original/NAME` is our
+      template.
+    - `test_cards`: the providers that move no real money, each with the cards that the checkout offers for it.
     """
 
     users_url: str
@@ -58,7 +69,8 @@ class Site(Struct, frozen=True, kw_only=True):
     public_url: str = ""
     zone: tzinfo | None = None
     console_url: str = ""
-    is_demo: bool = False
+    overrides: Path | None = None
+    test_cards: Mapping[str, Sequence[TestCard]] = {}
 
 
 class Backends:
@@ -78,7 +90,7 @@ class Visit:
         self.request = request
         self.site = site
         self.memory = memory
-        self.reader = Reader(request.headers.get("Accept-Language", ""), memory.language, site.zone)
+        self.reader = Reader(request.headers.get("Accept-Language", ""), memory.language, site.zone, site.overrides)
         self.form: dict[str, str] = {}
         self.uploads: list[bytes] = []
         self.has_too_large_files = False

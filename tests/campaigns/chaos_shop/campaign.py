@@ -61,9 +61,10 @@ from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
+    SANDBOX_BOOKS,
     Shop,
     nodes_of,
-    sandbox_options,
+    sandbox_variables,
 )
 from tests.support.shop.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.mail_server import TAKEN, EmailServer
@@ -466,9 +467,10 @@ class ShopChaos(Campaign[Options]):
         try:
             code, out, err = await run_command(
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
-                "--users-endpoints", shop.clusters[Service.USERS].endpoints, *sandbox_options(shop.url("psp")),
+                "--users-endpoints", shop.clusters[Service.USERS].endpoints, SANDBOX_BOOKS,
                 "--provider", stripe_adapter.NAME,
-                main="services", environment=_finding(stripe), within_s=AUDIT_WITHIN_S,
+                main="services", within_s=AUDIT_WITHIN_S,
+                environment={**_finding(stripe), **sandbox_variables(shop.url("psp"))},
             )  # fmt: skip
         except TimeoutError:
             raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None

@@ -13,9 +13,8 @@ from typing import Any
 
 import aiohttp
 
-from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.adapter import SandboxProvider, open_sandbox, sandbox_secrets
 from demo.sandbox.failures import OF_RESPONSES, OF_WEBHOOKS, Failure
-from services.orders.providers.loading import open_sandbox, sandbox_secrets
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)

@@ -6,15 +6,16 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from demo import sandbox
 from services.shared.emails.writing import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.runner import together
 from tests.support.rig.cluster import Cluster, free_ports
-from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, sandbox_options
+from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
 # The names of the processes of each service.
 PROCESSES = {Service.USERS: ("users",), Service.ORDERS: ("orders 1", "orders 2", "worker 1", "worker 2")}
-PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit")
+PROVIDERS = (*sandbox.PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")
 
 
 @asynccontextmanager
@@ -49,11 +50,15 @@ async def open_shop(
             f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
             "--store-credit", f"--credit-per-day={10**12}", port=users_port,
         )  # fmt: skip
-        providers = [*sandbox_options(psp.url), *(f"--provider={name}" for name in (*PROVIDERS, *more_providers))]
+        providers = [f"--provider={name}" for name in (*PROVIDERS, *more_providers)]
         of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
         options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
         options.append("--declined-cards=1000")  # an account has the open payments of many customers
-        variables = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
+        variables = {
+            "BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234",
+            "STORE_CREDIT_URL": users.url,
+            "SANDBOX_PSP_URL": psp.url,
+        }
         shop = Shop(clusters, {**variables, "MAIL_URL": email_url, "SHOP_URL": SHOP_URL, **(environment or {})})
         shop.add("psp", psp)
         shop.add("users", users)

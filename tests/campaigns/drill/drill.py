@@ -78,7 +78,7 @@ class Drill(Campaign[Options]):
     async def _seed(self, shop: Shop) -> None:
         """Load test data, and remember the people in it."""
         seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
-        await shop.command(*seed, key="orders", main="services", KVSTORE_USERS_URL=users)
+        await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
         for number in range(1, _SEEDED + 1):
             person = user(1, number, shop.secrets["SEED_PASSWORD"])
             self._traces.add("email", person.account.email)

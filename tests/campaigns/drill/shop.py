@@ -34,7 +34,7 @@ from tests.campaigns.drill.versions import MARK
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, run_command, until
-from tests.support.rig.shop import SANDBOX, sandbox_options
+from tests.support.rig.shop import SANDBOX, SANDBOX_BOOKS, sandbox_variables
 
 PEERS, CLIENTS, HTTP = 7411, 7421, 7441
 USERS_CLIENTS: Final = 7422  # the proxy leads to both clusters, so they need different ports
@@ -157,6 +157,8 @@ class Shop:
     def start(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> Program:
         """Start a program on a machine, for the first time."""
         own = {secret: self.secrets[secret] for secret in _SECRETS_OF[name]}
+        if name in ("orders", "worker"):
+            own |= sandbox_variables("http://127.0.0.1:8003")
         program = Program(machine, name, module, *arguments, **own, **environment)
         if name in _PORTS:
             program.directory = self.versions[Service(name)]
@@ -477,7 +479,7 @@ class Shop:
     async def audit(self) -> Any:
         """Return the report of the auditor, who also looks into the provider's books. Raises AssertionError if there is
         a violation."""
-        arguments = ("audit", *sandbox_options("http://127.0.0.1:8003"), "--json")
+        arguments = ("audit", SANDBOX_BOOKS, "--json")
         users = self.url_of("audit", at=Service.USERS)
         return msgspec.json.decode(
             await self.command(

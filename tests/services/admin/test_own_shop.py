@@ -15,7 +15,9 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 import kvstore
+from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import check_payments, read_settings
+from services.shared.serving.serve import CannotServe
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
 from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
@@ -228,8 +230,11 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
 
 def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
     public = {"SHOP_URL": "https://lamps.example"}
-    for providers in ("", "bank_transfer sandbox"):
+    for provider in PROVIDERS:
         with pytest.raises(kvstore.StartupError, match="for nothing"):
-            check_payments({**public, "PAYMENT_PROVIDERS": providers})
-    for variables in ({}, {"SHOP_URL": "http://localhost:8000"}, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):
+            check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
+    with pytest.raises(CannotServe, match="There is no provider sandbox"):
+        check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})
+    local = {"SHOP_URL": "http://localhost:8000", "PAYMENT_PROVIDERS": PROVIDERS[0]}
+    for variables in ({}, local, public, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):
         check_payments(variables)

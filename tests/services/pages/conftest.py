@@ -14,6 +14,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from demo.page.page import TEST_CARDS
 from services.pages.app import create_app
 from services.pages.visitor import visit
 from services.pages.visitor.visit import Site
@@ -39,13 +40,13 @@ class Pages:
         self.store, self.paid, self._stack = store, paid, stack
         self._numbers = itertools.count(1)
 
-    async def serve(self, open_controls: Any = None, store: kvstore.Client | None = None, **settings: Any) -> None:
+    async def serve(self, open_extension: Any = None, store: kvstore.Client | None = None, **settings: Any) -> None:
         """Start another process of the pages. New visitors come to this one."""
         urls = {
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
         }
-        site = Site(**{"secret": SECRET, "zone": UTC, "is_demo": open_controls is not None, **urls, **settings})
-        app = create_app(store or as_program(self.store, "pages"), site=site, open_controls=open_controls)
+        site = Site(**{"secret": SECRET, "zone": UTC, "test_cards": TEST_CARDS, **urls, **settings})
+        app = create_app(store or as_program(self.store, "pages"), site=site, open_extension=open_extension)
         self.server = await self._stack.enter_async_context(TestServer(app))
 
     async def guest(self, **headers: str) -> Visitor:

@@ -46,7 +46,7 @@ def running(path: Path) -> Iterator[Running]:
     """Run the project's Procfile in a directory until the demo is over, and start the browser."""
     (path / "Procfile").write_text(_procfile(path))
     environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    process = Process(path / "terminal.txt", python("demo.run"), environment=environment, directory=path).start()
+    process = Process(path / "terminal.txt", python("demo", "run"), environment=environment, directory=path).start()
     try:
         process.wait_for_log("Open the shop")
         said = process.log()

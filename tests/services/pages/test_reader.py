@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, date
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -17,9 +18,10 @@ from tests.services.pages import catalogue
 
 
 @pytest.mark.parametrize("language", LANGUAGES[1:])
-def test_each_text_is_translated_with_its_values(language: str) -> None:
-    known = catalogue.translated(language)
-    assert set(known) == set(catalogue.messages()), "run: python -m tests.services.pages.catalogue"
+@pytest.mark.parametrize("folder", catalogue.FOLDERS, ids=lambda folder: folder.parent.name)
+def test_each_text_is_translated_with_its_values(folder: Path, language: str) -> None:
+    known = catalogue.translated(folder, language)
+    assert set(known) == set(catalogue.messages(folder)), "run: python -m tests.services.pages.catalogue"
     for message, text in known.items():
         assert text, f"{language}.po lacks a translation of: {message}"
         assert sorted(re.findall(r"%(?:\(\w+\)s)?", text)) == sorted(re.findall(r"%(?:\(\w+\)s)?", message))

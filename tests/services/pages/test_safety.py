@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
-from demo.page.controls import Node, Sale
+from demo.page.page import open_demo
 from services.pages.app import checked_site
 from services.pages.visitor import visit
 from services.pages.visitor.cookie import needs_secure
@@ -22,6 +22,7 @@ from services.users.service import rotate_keys
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S
+from tests.support.rig.shop import command
 from tests.support.shop.shop import PASSWORD
 
 SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
@@ -91,21 +92,18 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
 
 
 async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(pages: Pages) -> None:
-    class NoSale:
-        async def nodes(self) -> list[Node]:
-            return []
-
-        async def sale(self) -> Sale | None:
-            return None
-
-        async def close(self) -> None:
-            return None
-
-    await pages.serve(lambda store: NoSale())
+    await pages.serve(open_demo)
     guest = await pages.guest()
     assert "sale" in (await guest.open("/demo")).forms()
     assert (await guest.open("/demo", Host="rebound.example.com:8000")).status == 421
     assert (await guest.open("/demo/mails", **{"X-Forwarded-For": "192.0.2.1"})).status == 421
+
+
+async def test_only_an_extension_brings_test_cards_and_only_to_this_machine(pages: Pages) -> None:
+    await pages.serve(test_cards={})
+    assert "tok_ok" not in (await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")).html
+    code, output = await command("pages", "--extension=demo.page.page:open_demo", "--host=0.0.0.0", "--insecure")
+    assert (code, "needs --host 127.0.0.1" in output) == (2, True)
 
 
 async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +165,7 @@ def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_
     assert not needs_secure(request.clone(remote="127.0.0.1"), "")
     assert needs_secure(request.clone(remote="192.168.1.7"), "")
     with pytest.raises(CannotServe, match="must begin with https"):
-        checked_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "", is_demo=False)
+        checked_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "")
 
 
 async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
-from services.orders.providers.loading import open_sandbox
+from demo.sandbox.adapter import open_sandbox
 from services.orders.providers.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
 from services.pages.app import checked_site
 from services.pages.visitor.cookie import Cookies, Memory
@@ -63,7 +63,7 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
-    cookies = Cookies(checked_site("http://u", "http://o", "", "", "", is_demo=False).secret)
+    cookies = Cookies(checked_site("http://u", "http://o", "", "", "").secret)
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})

@@ -1,8 +1,9 @@
 """The programs of a shop as real processes on loopback: one at a time, or all together as a `Shop`.
 
-shop = Shop({Service.ORDERS: cluster})
-sandbox = shop.add("psp", SandboxProcess(path))
-shop.add("orders", ServiceProcess("orders", cluster.endpoints, path, *sandbox_options(sandbox.url)))
+sandbox = SandboxProcess(path)
+shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url))
+shop.add("psp", sandbox)
+shop.add("orders", ServiceProcess("orders", cluster.endpoints, path))
 async with shop:
     shop.kill("orders", "n1 of orders")
     await shop.start("orders", "n1 of orders")
@@ -20,13 +21,15 @@ from typing import Self, TypeVar
 
 import aiohttp
 
+from demo.sandbox import PROVIDERS
 from services.shared.store.owners import Service
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_ports, run_command, until
 from tests.support.rig.process import Process, python
 
 # The module and the command that run the sandbox provider.
-SANDBOX = ("services", "sandbox-psp")
+SANDBOX = ("demo", "sandbox-psp")
+SANDBOX_BOOKS = f"--provider={PROVIDERS[0]}"
 # Longer than a cold start on two busy cores, or an election while all processes compete for them.
 _READY_S = 60.0
 _STATUS_S = 5.0
@@ -35,14 +38,15 @@ _LINE_CHARS = 1500
 _P = TypeVar("_P", bound="ShopProcess")
 
 
-def sandbox_options(url: str) -> list[str]:
-    """Return the options with which the order service, a worker or the auditor use the sandbox provider at `url`."""
-    return [f"--psp-url={url}"]
+def sandbox_variables(url: str) -> dict[str, str]:
+    """Return the variables with which the order service and a worker take the test cards of the sandbox at `url`. The
+    auditor also needs `SANDBOX_BOOKS`."""
+    return {"PAYMENT_PROVIDERS": PROVIDERS[0], "SANDBOX_PSP_URL": url}
 
 
-async def command(*arguments: str, stdin: str = "", **environment: str) -> tuple[int, str]:
-    """Run `python -m services …` to its end. Return (exit code, all output)."""
-    code, out, err = await run_command(*arguments, main="services", stdin=stdin.encode(), environment=environment)
+async def command(*arguments: str, stdin: str = "", main: str = "services", **environment: str) -> tuple[int, str]:
+    """Run `python -m MAIN …` to its end. Return (exit code, all output)."""
+    code, out, err = await run_command(*arguments, main=main, stdin=stdin.encode(), environment=environment)
     return code, out + err
 
 
@@ -111,7 +115,7 @@ class SandboxProcess(HttpProcess):
 
 
 class WorkerProcess(ShopProcess):
-    """`async with WorkerProcess(endpoints, tmp_path, *sandbox_options(sandbox.url)):`"""
+    """`async with WorkerProcess(endpoints, tmp_path):`"""
 
     def __init__(self, endpoints: str, path: Path, *arguments: str, name: str = "worker") -> None:
         super().__init__(path / f"{name}.log", python("services", "worker", "--endpoints", endpoints, *arguments))

@@ -22,6 +22,7 @@ from aiohttp.test_utils import TestClient, TestServer, get_unused_port_socket
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import kvstore
+from demo.sandbox.adapter import open_sandbox
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
@@ -159,7 +160,9 @@ class Shop:
         orders_socket = orders_socket or get_unused_port_socket("127.0.0.1")
         self.secrets = [_EVENTS_SECRET]
         """The secrets that sign the events of the user service to the order service."""
-        orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_secrets=self.secrets.copy)
+        orders_settings = orders_settings or OrdersSettings()
+        providers = orders_settings.providers or (open_sandbox,)
+        orders_settings = msgspec.structs.replace(orders_settings, providers=providers, users_secrets=self.secrets.copy)
         orders_url = f"http://127.0.0.1:{orders_socket.getsockname()[1]}"
         subscriber = orders_subscriber(orders_url, self.secrets.copy)
         settings = Settings(

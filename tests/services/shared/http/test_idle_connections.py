@@ -18,14 +18,17 @@ from tests.kvstore.system.test_sockets import keeps_alive
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
-from tests.support.rig.shop import ServiceProcess
+from tests.support.rig.shop import SandboxProcess, ServiceProcess
 
 
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])
 async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path, service: str) -> None:
-    endpoints = f"127.0.0.1:{free_ports(1)[0]}" if service == "orders" else None
     path = "/livez" if service == "orders" else "/nowhere"
-    process = ServiceProcess(service, endpoints, tmp_path, wait_for="/livez")
+    process = (
+        ServiceProcess(service, f"127.0.0.1:{free_ports(1)[0]}", tmp_path, wait_for="/livez")
+        if service == "orders"
+        else SandboxProcess(tmp_path)
+    )
     process.descriptors_max = 256
     async with process, aiohttp.ClientSession() as session:
         with idle_connections(f"127.0.0.1:{process.port}", 1000):
