@@ -147,7 +147,7 @@ def scenario(
 )
 @click.option(
     "--stock", type=click.IntRange(0, 1_000_000), default=30, show_default=True,
-    help="Pieces of each of these products at the start.",
+    help="Units of each of these products at the start.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print only the report, as one JSON object.")
 def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any) -> None:

@@ -88,7 +88,7 @@ class DemoControls:
         """Return the progress that the newest sale has told last, or None if there was no sale yet."""
         return self._sale
 
-    async def mails(self, count: int) -> list[EmailMessage]:
+    async def emails(self, count: int) -> list[EmailMessage]:
         return await asyncio.to_thread(FileMailer(Path(self._data_dir) / "mail").newest, count)
 
     async def close(self) -> None:

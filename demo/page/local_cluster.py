@@ -119,7 +119,7 @@ class LocalCluster:
         return node
 
     async def working(self, cluster: DevCluster) -> dict[str, kvstore.NodeStatus]:
-        """Return the statuses of the nodes that run, answer as a part of this cluster, and can write, by name."""
+        """Return the statuses of the nodes that run, respond as a part of this cluster, and can write, by name."""
 
         async def status_of(node: DevNode) -> kvstore.NodeStatus | None:
             try:

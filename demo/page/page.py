@@ -49,7 +49,7 @@ TEST_CARDS: Final = {
     QR_CODE.name: (),
 }
 _REFUSALS: Final = {
-    "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
+    "wrong_host": N_("The demo is available only at 127.0.0.1 or localhost."),
     "unknown_node": N_("The cluster has no such node."),
     "node_down": N_("This node is down already."),
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
@@ -90,14 +90,14 @@ class DemoPage:
         actions = {"kill": self._kill, "sale": self._start_sale}
         return [
             Page("/demo", self._show, Who.ANYONE, actions, _changes),
-            Page("/demo/mails", self._show_emails),
+            Page("/demo/emails", self._show_emails),
             Page("/demo/style.css", _read_style, is_file=True),
         ]
 
     async def _show_emails(self, visit: Visit) -> View:
         to = visit.parameter("to")
-        messages = [message for message in await self._controls.mails(_EMAILS_READ) if to in ("", message.to)]
-        return View("demo_emails.html", mails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
+        messages = [message for message in await self._controls.emails(_EMAILS_READ) if to in ("", message.to)]
+        return View("demo_emails.html", emails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()
@@ -105,7 +105,7 @@ class DemoPage:
 
     def _plot(self, sale: Sale) -> plots.Plot:
         begin_s, end_s = sale.stock[0][0], sale.stock[-1][0]
-        return plots.curve(sale.stock, begin_s, max(end_s, begin_s + _SALE_SHOWN_S), self._killed_s, top=sale.pieces)
+        return plots.curve(sale.stock, begin_s, max(end_s, begin_s + _SALE_SHOWN_S), self._killed_s, top=sale.units)
 
     async def _kill(self, visit: Visit) -> None:
         try:

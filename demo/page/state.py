@@ -30,11 +30,11 @@ class Node(Struct, frozen=True):
 class Sale(Struct, frozen=True):
     """A flash sale, as far as it has come.
 
-    - `pieces`: the stock at the start. `left`: the stock on hand, as it was read last.
+    - `units`: the stock at the start. `left`: the stock on hand, as it was read last.
     - `sold`, `paid`: units. In the state `done`, they are counted from the orders, which were read back.
     - `oversold`: units in these orders that were not taken from the stock. It is 0 until they are read back.
-    - `buyers`: those who have come so far. `turned_away`: those of them who got nothing.
-    - `retries`: requests that buyers had to send again.
+    - `buyers`: those who have come so far. `refused`: those of them who got nothing.
+    - `retries`: requests that buyers had to retry.
     - `seconds`: the time since the first buyer came.
     - `stock`: pairs of a time (seconds since 1970) and the units that were left then, the oldest first.
     - `failure`: in the state `failed`, what went wrong, in English.
@@ -42,11 +42,11 @@ class Sale(Struct, frozen=True):
 
     sku: str = ""
     state: SaleState = "preparing"
-    pieces: int = 0
+    units: int = 0
     left: int = 0
     sold: int = 0
     paid: int = 0
-    turned_away: int = 0
+    refused: int = 0
     oversold: int = 0
     buyers: int = 0
     retries: int = 0

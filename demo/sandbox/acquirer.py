@@ -72,7 +72,7 @@ class Acquirer:
         `decide` is also committed. Raises `Refusal` if nothing is committed: the key was used for another request,
         there is no such charge, or the books are full."""
         fingerprint = hashlib.blake2b(msgpack.encode([kind, charge_id, body]), digest_size=16).hexdigest()
-        done = self._books.answered(key, fingerprint)
+        done = self._books.stored_operation(key, fingerprint)
         if done is not None:
             return done
         try:

@@ -5,7 +5,7 @@
 The shop and the sandbox share two secrets: SANDBOX_PSP_API_KEY and SANDBOX_PSP_WEBHOOK_SECRETS, which may be several
 with spaces in between. `services/shared/private_files.py` says where they come from.
 
-| answer to a request | meaning |
+| response to a request | meaning |
 |---|---|
 | 2xx with a valid body | a result |
 | 4xx with the provider's own error body | `ProviderRefused`: no effect. 401, 403 and 429 are retryable |
@@ -222,7 +222,7 @@ class SandboxProvider:
         if status == 404 and _error(raw) is not None:
             return None
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider answered the look-up with {status}")
+            raise ProviderUnknown("lookup_failed", f"the provider responded to the look-up with {status}")
         operation = _decode(raw, _Operation)
         if operation.http_status >= 400:
             return None
@@ -268,13 +268,13 @@ class SandboxProvider:
         error = _error(raw)
         if 400 <= status < 500 and status != _STATUS_UNCLEAR and error is not None:
             raise ProviderRefused(error.code, error.message, is_retryable=status in _STATUS_RETRYABLE)
-        raise ProviderUnknown("provider_failed", f"the provider answered with {status}")
+        raise ProviderUnknown("provider_failed", f"the provider responded with {status}")
 
     async def _list(self, path: str, after: str, kind: type[T]) -> T:
         parameters = {"limit": str(LIST_MAX), "starting_after": after}
         status, raw = await self._send("GET", path, None, parameters=parameters)
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider answered the list with {status}")
+            raise ProviderUnknown("lookup_failed", f"the provider responded to the list with {status}")
         return _decode(raw, kind)
 
     async def _send(
@@ -305,7 +305,7 @@ class SandboxProvider:
             ) as response:
                 return response.status, await _read(response)
         except TimeoutError:
-            raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
+            raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
 
@@ -316,7 +316,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         parts.append(part)
         size += len(part)
         if size > RESPONSE_BYTES_MAX:
-            raise ProviderUnknown("answer_too_large", f"the answer has more than {RESPONSE_BYTES_MAX} bytes")
+            raise ProviderUnknown("answer_too_large", f"the response has more than {RESPONSE_BYTES_MAX} bytes")
     return b"".join(parts)
 
 
@@ -364,7 +364,7 @@ def _result(operation: _Operation) -> Result:
     if charge is None and operation.kind == "void":  # the payment has not arrived
         return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):
-        raise ProviderUnknown("answer_invalid", f"the answer to {operation.kind} has no charge, or no refund")
+        raise ProviderUnknown("answer_invalid", f"the response to {operation.kind} has no charge, or no refund")
     if refund is not None:
         return _refunded(charge, refund)
     if operation.kind == "authorise":

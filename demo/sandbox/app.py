@@ -114,7 +114,7 @@ def create_app(
 
 
 def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
-    """Make the middleware. It checks the API key, and turns errors into bodies. Before it answers, it waits until the
+    """Make the middleware. It checks the API key, and turns errors into bodies. Before it responds, it waits until the
     journal is on the disk."""
 
     @web.middleware

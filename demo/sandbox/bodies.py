@@ -1,4 +1,4 @@
-"""Bodies of the sandbox's requests, and helpers to read and answer them."""
+"""Bodies of the sandbox's requests, and helpers to read and respond to them."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Only `commit` changes them. It checks the invariants, appends the change to the journal, and applies it, without an
 `await` in between. After a restart, the changes in the journal are applied again.
 
-The books may contain changes that are not on the disk yet. So wait for `synced` before you answer a request.
+The books may contain changes that are not on the disk yet. So wait for `synced` before you respond to a request.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Books:
         """Write the last changes, and close the journal. Raises OSError."""
         await self._journal.close()
 
-    def answered(self, key: str, fingerprint: str) -> Operation | None:
+    def stored_operation(self, key: str, fingerprint: str) -> Operation | None:
         """Return the operation with this key, or None. Raises `Refusal` if the key was used for another request."""
         operation = self.operations.get(key) if self.remembers(key) else None
         if operation is not None and operation.fingerprint != fingerprint:

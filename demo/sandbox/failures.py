@@ -1,7 +1,7 @@
 """Chooses which requests and webhooks fail, and how.
 
 There are two ways to choose a failure:
-- **by a token.** For example, with `tok_timeout_after` the first request gets no response. When it is sent again, it
+- **by a token.** For example, with `tok_timeout_after` the first request gets no response. When it is retried, it
   succeeds. `TOKENS` has the whole list.
 - **at random.** Each kind of failure has a rate. The random number depends on the seed, the request's key, and how
   often that key has arrived. So the same requests always fail in the same way, whatever their order.
@@ -36,7 +36,7 @@ class Failure(StrEnum):
     ERROR_AFTER = "error_after"  # carried out, status 500
     RESET_BEFORE = "reset_before"  # not carried out, connection reset
     RESET_AFTER = "reset_after"  # carried out, connection reset
-    SLOW = "slow"  # carried out, and answered after `slow_ms`
+    SLOW = "slow"  # carried out, with a response after `slow_ms`
     # Failures of a webhook: at most one for each event.
     WEBHOOK_DUPLICATE = "webhook_duplicate"  # sent twice
     WEBHOOK_LATE = "webhook_late"  # sent after `late_ms`

@@ -2,7 +2,7 @@
 
 1. `append` adds a line, and `synced` waits until all lines so far are on the disk. Lines that are added during a
    write go out together with the next one. So one fsync serves all callers that wait.
-2. If the process is killed during a write, the last line may be incomplete. No request was answered because of it,
+2. If the process is killed during a write, the last line may be incomplete. No response depends on it,
    so the next start removes it. A damaged line in the middle of the file is an error, and the sandbox does not start.
 3. If a write finds no space or no thread, `synced` raises. The next call writes the same lines again. After any other
    error, nobody knows what is on the disk. Then every call raises until the process is started again.

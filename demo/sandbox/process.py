@@ -1,6 +1,6 @@
 """Runs the sandbox as a process.
 
-Only one process can use a data directory. It may be killed at any moment: everything that was answered is on the disk.
+Only one process can use a data directory. It may be killed at any moment: each acknowledged change is on the disk.
 A second signal ends the process at once.
 """
 

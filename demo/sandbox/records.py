@@ -66,7 +66,7 @@ class OperationKind(StrEnum):
 class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     """A payment. Amounts are in the smallest unit of the currency. `refunded` includes pending refunds. `charged_back`
     is the sum of chargebacks that are open or `lost`. `version` grows with each change. `action` is the secret part of
-    the address where the customer approves the payment; answers contain the whole address."""
+    the address where the customer approves the payment; responses contain the whole address."""
 
     id: str
     key: str

@@ -25,7 +25,7 @@ from services.shared.private_files import Renewed, newest
 # Each waiting event is a task of a few KiB, so this is some 50 MB. If the merchant is down for longer, events are
 # dropped, and the merchant has to ask for the state of its charges.
 WAITING_MAX: Final = 10_000
-AT_ONCE_MAX: Final = 256  # 2,500 a second, if the merchant answers in 100 ms. More would overload the merchant
+AT_ONCE_MAX: Final = 256  # 2,500 a second, if the merchant responds in 100 ms. More would overload the merchant
 TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
 # Pauses of 0.5, 1, 2 … 60 s, some ten minutes in all. A real provider tries for days, but no test waits that long.

@@ -1,8 +1,8 @@
 """A flash sale: simulated buyers want more units of a new product than there are.
 
 1. `preparing`: sign in, and stock a new product.
-2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no response comes, the buyer sends
-   the request again with the same Idempotency-Key. So the sale goes on while the store loses its leader.
+2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no response comes, the buyer retries
+   with the same Idempotency-Key. So the sale goes on while the store loses its leader.
 3. `paying`: archive the product, and wait until a worker has charged all orders.
 4. `checking`: read the product's orders back. Compare them with the orders that buyers were told of, and with the
    stock.
@@ -63,7 +63,7 @@ class SaleOptions(Struct, frozen=True, kw_only=True):
 
     users_url: str
     orders_url: str
-    pieces: int
+    units: int
     seconds: float
 
 
@@ -80,7 +80,7 @@ class FlashSale:
         self._tell = tell
         self._chance = Random()
         self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
-        self._sale = Sale(self._sku, pieces=options.pieces, left=options.pieces)
+        self._sale = Sale(self._sku, units=options.units, left=options.units)
         self._buyers_tally = Tally()
         self._acknowledged: dict[int, int] = {}  # the units of each order that a buyer was told of, by its id
         self._created_at = ""  # of the product. None of its orders is older
@@ -122,7 +122,7 @@ class FlashSale:
 
     async def _prepare(self) -> None:
         password = secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
-        count = min(_ACCOUNTS_MAX, 1 + (self._options.pieces - 1) // _UNITS_FOR_AN_ACCOUNT)
+        count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_FOR_AN_ACCOUNT)
         self._accounts = [
             self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)
         ]
@@ -138,7 +138,7 @@ class FlashSale:
                 group.create_task(enter(number, account))
         product = await self._staff.ask("PUT", "/v1/products/{}", self._sku, body=PRODUCT)
         self._created_at = product.body["created_at"]
-        delivery = {"delta": self._options.pieces, "reason": "flash sale"}
+        delivery = {"delta": self._options.units, "reason": "flash sale"}
         await self._staff.do("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
 
     async def _prepare_staff(self) -> None:
@@ -155,7 +155,7 @@ class FlashSale:
     # --- selling ------------------------------------------------------------------------------------------------------
 
     async def _sell(self) -> None:
-        units, wanted, self._began_s = self._options.pieces, 0, time.monotonic()
+        units, wanted, self._began_s = self._options.units, 0, time.monotonic()
         self._change(state="selling")
         # At the end of the stock, a buyer takes one unit instead of several. Only a few do, but each wants less then.
         demand = max(units * _DEMAND, units + _QUANTITY_MAX**2)
@@ -177,7 +177,7 @@ class FlashSale:
             if quantity > 1:
                 await self._buy(number, 1)
             else:
-                self._change(turned_away=self._sale.turned_away + 1)
+                self._change(refused=self._sale.refused + 1)
         else:
             self._acknowledged[placed.body["id"]] = quantity
 
@@ -190,7 +190,7 @@ class FlashSale:
         """Read the stock, and tell the progress."""
         stock = (await self._staff.ask("GET", "/v1/products/{}/stock", self._sku)).body
         left, curve = stock["on_hand"], self._sale.stock
-        sold = self._options.pieces - left
+        sold = self._options.units - left
         self._change(
             left=left,
             sold=sold,
@@ -245,17 +245,17 @@ def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buy
         return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
 
     kept = [(one, units_of(one) - units_of(one, "cancelled")) for one in orders if one["state"] not in _ENDED]
-    sold, taken = sum(units for _, units in kept), sale.pieces - sale.left
+    sold, taken = sum(units for _, units in kept), sale.units - sale.left
     paid = sum(units for one, units in kept if one["captured"])
     found = {one["id"]: units_of(one) for one in orders if one["user_id"] in buyers}
     failure = ""
     if lost := acknowledged.items() - found.items():
-        failure = f"{len(lost)} orders that buyers were told of are missing, or have other pieces"
+        failure = f"{len(lost)} orders that buyers were told of are missing, or have other units"
     elif unknown := found.keys() - acknowledged.keys():
         failure = f"there are {len(unknown)} orders that no buyer was told of"
     elif sold != taken or sale.left < 0:
-        failure = f"the orders have {sold} pieces, and the stock went from {sale.pieces} to {sale.left}"
-    oversold = max(0, sold - min(taken, sale.pieces))
+        failure = f"the orders have {sold} units, and the stock went from {sale.units} to {sale.left}"
+    oversold = max(0, sold - min(taken, sale.units))
     return replace(
         sale, state="failed" if failure else "done", sold=sold, paid=paid, oversold=oversold, failure=failure
     )

@@ -25,10 +25,10 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 @users_endpoints_option("users")
 @click.option("--users-url", default=USERS_URL, show_default=True)
 @click.option("--orders-url", default=ORDERS_URL, show_default=True)
-@click.option("--pieces", type=click.IntRange(1, 10_000), default=500, show_default=True)
+@click.option("--units", type=click.IntRange(1, 10_000), default=500, show_default=True)
 @click.option(
     "--seconds", type=click.FloatRange(0, 300), default=12.0, show_default=True,
-    help="The time in which buyers ask for all pieces.",
+    help="The time in which buyers ask for all units.",
 )  # fmt: skip
 @click.option("--with-parent", is_flag=True, hidden=True)
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:

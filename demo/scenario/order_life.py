@@ -84,7 +84,7 @@ class OrderLife:
 
     async def _give_back(self) -> None:
         lines = [{"sku": self._sku, "quantity": 1}]
-        with self._report.step("return one of the two pieces") as step:
+        with self._report.step("return one of the two units") as step:
             asked = await self._by_customer("returns", {"lines": lines, "reason": "too small"})
             path = f"returns/{asked['number']}"
             await self._by_staff(f"{path}/approve", {"note": "send it back"})
@@ -94,7 +94,7 @@ class OrderLife:
             if on_hand != before + 1:
                 raise DemoFailed(f"{self._sku} has {on_hand} on hand, not {before + 1}")
             step.detail = f"requested, approved, received, restocked: {on_hand} on hand"
-        with self._report.step("refund the returned piece") as step:
+        with self._report.step("refund the returned unit") as step:
             await self._until_event("refund.succeeded", times=2)
             order = await self._order(return_status="received", refunded=self._price // 5 + self._price)
             step.detail = f"{order['refunded']} of {order['captured']} cents are refunded"

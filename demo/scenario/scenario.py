@@ -216,11 +216,11 @@ class _Scenario:
 
         await self._lose_the_leader(customer, first)
 
-        with report.step("send the first request again") as step:
+        with report.step("retry the first request") as step:
             again = await customer.do("/v1/orders", key=key, body=two_cups)
             if not again.is_replayed or again.body != first:
-                raise DemoFailed("a request with the same Idempotency-Key got another answer")
-            step.detail = "same Idempotency-Key: the same answer, and no second order"
+                raise DemoFailed("a request with the same Idempotency-Key got another response")
+            step.detail = "same Idempotency-Key: the same response, and no second order"
         with report.step("check the stock") as step:
             now = await stock_of(staff, SKU)
             if now != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
@@ -231,7 +231,7 @@ class _Scenario:
             with report.step("load test products") as step:
                 await _run("demo", "seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
                 await _draw_cup(self._session, orders_url, await staff.token())
-                step.detail = f"{_PRODUCTS} products with pictures"
+                step.detail = f"{_PRODUCTS} products with images"
             await self._sell_to_guest(orders, pages_url)
         with report.step("audit both services") as step:
             step.detail = await _audit(psp_url, self._urls("audit", "audit"))
@@ -249,9 +249,9 @@ class _Scenario:
             await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
             with report.step("write the invoice") as step:
                 step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
-        report.say("  [dim]the guest's link to the order and its invoice, and the mails:[/]")
+        report.say("  [dim]the guest's link to the order and its invoice, and the emails:[/]")
         report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
-        report.plain(f"  {pages_url}/demo/mails")
+        report.plain(f"  {pages_url}/demo/emails")
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
         report, statistics = self._report, self._report.statistics
@@ -303,7 +303,7 @@ class _Scenario:
                     if response.status != 200:
                         raise DemoFailed(f"{url} says: {(await response.json())['detail']}")
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise DemoFailed(f"{url} does not answer: {error or type(error).__name__}") from None
+                raise DemoFailed(f"{url} does not respond: {error or type(error).__name__}") from None
 
     def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
         statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
@@ -380,7 +380,7 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
         async with session.post(url, data=image_for("A cup"), headers=headers, raise_for_status=True):
             pass
     except aiohttp.ClientError as error:
-        raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None
+        raise DemoFailed(f"the image of {SKU} was not stored: {error}") from None
 
 
 async def _audit(psp_url: str, stores: dict[str, str]) -> str:

@@ -125,13 +125,13 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
     loading = Loading()
     drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}  # some 700, of 10 KB each
 
-    async def picture(motif: Motif) -> ResizedImage:
+    async def image(motif: Motif) -> ResizedImage:
         if motif not in drawn:
             drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: image_of(draw(motif))))
         return await drawn[motif]
 
     async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
-        files = {sku: await picture(motif) for sku, motif in motifs.items()}
+        files = {sku: await image(motif) for sku, motif in motifs.items()}
         given, hashes = input_of(before.product), dict.fromkeys(one.hash for one in files.values())
         variants = tuple(
             replace(one, picture=files[one.sku].hash) if one.sku in files else one for one in given.variants

@@ -8,7 +8,7 @@
 | `accounts.py` | the accounts that customers share, and their tokens |
 | `client.py` | sends a request until there is a response, and checks the response |
 | `ledger.py` | remembers what the services have acknowledged, and checks it at the end |
-| `tally.py` | counts requests, answers, outcomes and errors |
+| `tally.py` | counts requests, responses, outcomes and errors |
 
 The seed decides what people want to do. The outcome also depends on the responses of the services, and so it differs
 between two runs.

@@ -2,8 +2,8 @@
 
 Each account has its own network address, so that rate limits see many clients. It is sent in `X-Forwarded-For`. The
 services believe it if they run with `--trusted-proxy 127.0.0.1`. Access tokens are renewed long before they expire, to
-test refresh tokens as well. If the response to a refresh is lost, the session may end. Then the account signs in again.
-While the user service is unavailable, customers go on with the token that they have.
+test refresh tokens as well. If the response to a refresh is lost, the session may be revoked. Then the account signs in
+again. While the user service is unavailable, customers go on with the token that they have.
 """
 
 from __future__ import annotations
@@ -135,14 +135,14 @@ class Account:
         except Refused as refused:
             if refused.code not in _SIGNED_OUT:
                 raise
-        if token == self._access:  # the session has ended, because the response to a refresh came too late
+        if token == self._access:  # the session was revoked, because the response to a refresh came too late
             self._renew_at = self._good_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
     async def do(
         self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
     ) -> Response:
-        """Send a command with POST. The service carries it out once, even if it has to be sent again. `seen` is the
+        """Send a command with POST. The service carries it out once, even if it has to be retried. `seen` is the
         version of the order that the command is for, or `*` for any."""
         headers = {"If-Match": seen}
         return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)

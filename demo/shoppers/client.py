@@ -1,6 +1,6 @@
 """Sends the requests of customers and staff, and checks the responses.
 
-A request without a response, or with status 429 or 503, is sent again with the same Idempotency-Key. Any other response
+A request without a response, or with status 429 or 503, is retried with the same Idempotency-Key. Any other response
 must be a success or a problem that the caller allows. Everything else is an error of the services: it is counted, and
 ends the visit.
 
@@ -25,7 +25,7 @@ from services.contracts.catalogue.products import escaped
 from services.shared.http.responses import PROBLEM_TYPE
 from services.shared.problems import PROBLEMS
 
-# Without the store, the services answer after 5 s. Only a stopped process takes longer.
+# Without the store, the services respond after 5 s. Only a stopped process takes longer.
 ATTEMPT_TIMEOUT_S: Final = 12.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
 # The shortest and the longest pause before the next attempt, as people make one before they press the button again.
@@ -119,14 +119,14 @@ class ServiceClient:
                 ) as response:
                     raw = await response.read()
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                what = "no_answer" if isinstance(error, TimeoutError) else "connection_lost"
-                self._tally.answered(endpoint, what, _since_ms(began))
+                what = "no_response" if isinstance(error, TimeoutError) else "connection_lost"
+                self._tally.record(endpoint, what, _since_ms(began))
             else:
-                answer = self._judged(endpoint, path, response, raw, began, attempts, allowed)
-                if answer is not None:
-                    return answer
+                judged = self._judged(endpoint, path, response, raw, began, attempts, allowed)
+                if judged is not None:
+                    return judged
             if time.monotonic() + pause_s > deadline:
-                raise GaveUp(f"{endpoint}: no answer within {self._patience_s:g} s")
+                raise GaveUp(f"{endpoint}: no response within {self._patience_s:g} s")
             await asyncio.sleep(pause_s)
 
     def _judged(
@@ -147,22 +147,22 @@ class ServiceClient:
         except msgspec.DecodeError:
             body = None
         if 200 <= status < 300:
-            self._tally.answered(endpoint, str(status), _since_ms(began))
+            self._tally.record(endpoint, str(status), _since_ms(began))
             replayed = response.headers.get("Idempotent-Replayed") == "true"
             return Response(status, body, replayed, attempts)
         code = body.get("code") if isinstance(body, dict) else None
         kind = PROBLEMS.get(code) if isinstance(code, str) else None
         if kind is None or kind.status != status or response.content_type != PROBLEM_TYPE:
-            self._tally.answered(endpoint, f"unknown_{status}", _since_ms(began))
-            self._fail(f"{endpoint} ({path}) answered {status} without a known problem: {_short(raw)}")
+            self._tally.record(endpoint, f"unknown_{status}", _since_ms(began))
+            self._fail(f"{endpoint} ({path}) returned {status} without a known problem: {_short(raw)}")
         assert isinstance(code, str)
-        self._tally.answered(endpoint, code, _since_ms(began))
+        self._tally.record(endpoint, code, _since_ms(began))
         if status == 503 or status == 429:
             if "Retry-After" not in response.headers:
-                self._fail(f"{endpoint} ({path}) answered {code} without Retry-After: {_short(raw)}")
+                self._fail(f"{endpoint} ({path}) returned {code} without Retry-After: {_short(raw)}")
             return None
         if code not in allowed:
-            self._fail(f"{endpoint} ({path}) answered {code}, which is not expected here: {_short(raw)}")
+            self._fail(f"{endpoint} ({path}) returned {code}, which is not expected here: {_short(raw)}")
         raise Refused(code, body)
 
     async def stream(self, template: str, *parts: object, token: str, after: int) -> AsyncGenerator[StreamEvent, None]:
@@ -177,10 +177,10 @@ class ServiceClient:
         try:
             async with self._session.get(url, headers=headers, timeout=timeout) as response:
                 if response.status != 200:
-                    with suppress(Refused):  # the session has just ended. The next request gets a new token
+                    with suppress(Refused):  # the session was just revoked. The next request gets a new token
                         self._judged(endpoint, template, response, await response.read(), began, 1, ("invalid_token",))
                     return
-                self._tally.answered(endpoint, "200", _since_ms(began))
+                self._tally.record(endpoint, "200", _since_ms(began))
                 seq, type_ = 0, ""
                 async for line in response.content:
                     name, _, value = line.rstrip(b"\n").partition(b": ")
@@ -194,7 +194,7 @@ class ServiceClient:
                             self._fail(f"{url}: event {seq} came instead of {after}")
                         yield StreamEvent(seq, type_, msgspec.json.decode(value))
         except (aiohttp.ClientError, TimeoutError, OSError):
-            self._tally.answered(endpoint, "connection_lost", _since_ms(began))
+            self._tally.record(endpoint, "connection_lost", _since_ms(began))
 
     def _fail(self, story: str) -> None:
         self._tally.error(story)

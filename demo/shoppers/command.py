@@ -26,7 +26,7 @@ _WIDTH: Final = 120  # the width of tables if the output is not a terminal
 
 
 class ShoppersReport(Struct, frozen=True, kw_only=True):
-    """The output with `--json`. `problems` counts unsuccessful answers by code, and requests without a response.
+    """The output with `--json`. `problems` counts unsuccessful responses by code, and requests without a response.
     `errors` is the number of errors of the services, and `stories` describes the first hundred."""
 
     passed: bool
@@ -103,12 +103,12 @@ def show_report(console: Console, report: ShoppersReport) -> None:
     """Print a report for people."""
     if not console.is_terminal:
         console.width = _WIDTH
-    endpoints = Table("endpoint", title="Answers", title_justify="left", box=None, pad_edge=False)
+    endpoints = Table("endpoint", title="Responses", title_justify="left", box=None, pad_edge=False)
     for column in ("requests", "p50 ms", "p99 ms", "longest"):
         endpoints.add_column(column, justify="right")
-    endpoints.add_column("answers")
+    endpoints.add_column("responses")
     for one in report.endpoints:
-        responses = ", ".join(f"{count} {what}" for what, count in one.answers.items())
+        responses = ", ".join(f"{count} {what}" for what, count in one.responses.items())
         figures = (one.p50_ms, one.p99_ms, one.longest_ms)
         endpoints.add_row(one.endpoint, str(one.requests), *(f"{figure:.1f}" for figure in figures), responses)
     outcomes = Table("outcome", title="Visits", title_justify="left", box=None, pad_edge=False)

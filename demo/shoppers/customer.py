@@ -348,7 +348,7 @@ class Customer:
             ) as response:  # fmt: skip
                 self._tally.outcomes[f"(bank {decision}: {response.status})"] += 1
         except (aiohttp.ClientError, TimeoutError, OSError):
-            self._tally.outcomes["(bank away)"] += 1
+            self._tally.outcomes["(bank unavailable)"] += 1
         if self._happens(0.8):  # otherwise the customer closes the page too early
             await self._command("/v1/orders/{}/payments/{}/complete", note.id, payment["attempt"])
         return await self._until_paid(note, payment["attempt"], is_manual, beyond="requires_action")
@@ -440,7 +440,7 @@ class Customer:
         by: Account | None = None,
     ) -> list[Any]:
         """Send a command, and return its response. One customer in twenty presses the button twice: then there are two
-        answers, which must be equal."""
+        responses, which must be equal."""
         key = self._key()
 
         async def once() -> Any:

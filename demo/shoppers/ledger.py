@@ -6,8 +6,8 @@
 - Money moves at the provider without the shop only if that is announced: `paid_late`, `refunds_failed`.
 - A request without a response may have placed an order or not. But there is no order that nobody asked for.
 
-Two answers may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the response is
-compared with that.
+Two responses may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the response
+is compared with that.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Ledger:
 
     def __init__(self, tally: Tally) -> None:
         self._tally = tally
-        self._unanswered: set[Placement] = set()
+        self._outcome_unknown: set[Placement] = set()
         self.orders: dict[int, OrderNote] = {}
         self.paid_late: set[tuple[int, int]] = set()
         self.reopened: set[int] = set()
@@ -126,16 +126,16 @@ class Ledger:
     def asks(self, account: Account, lines: Mapping[str, int], cart_id: int | None = None) -> Placement:
         """Note that an order is about to be placed. Call it before the request is sent."""
         placement = Placement(account, tuple(sorted(lines.items())), cart_id)
-        self._unanswered.add(placement)
+        self._outcome_unknown.add(placement)
         return placement
 
     def refused(self, placement: Placement) -> None:
         """Note that the order was refused."""
-        self._unanswered.discard(placement)
+        self._outcome_unknown.discard(placement)
 
     def placed(self, placement: Placement, body: Any) -> OrderNote:
         """Note that the order was acknowledged. May be called again for the same response."""
-        self._unanswered.discard(placement)
+        self._outcome_unknown.discard(placement)
         note = self.orders.get(body["id"])
         if note is None:
             states = {THE_ORDER: str(body["state"])}
@@ -214,14 +214,14 @@ class Ledger:
 
     def _judge_unasked(self, account: Account, listed: Mapping[int, Any]) -> None:
         """Check the orders that were never acknowledged. Each must belong to one request that got no response."""
-        unanswered = Counter((one.lines, one.cart_id) for one in self._unanswered if one.account is account)
+        unknown = Counter((one.lines, one.cart_id) for one in self._outcome_unknown if one.account is account)
         for order_id, body in listed.items():
             if order_id in self.orders:
                 continue
             asked = (_lines(body), body["cart_id"])
-            if not unanswered[asked]:
+            if not unknown[asked]:
                 self._violation("order_unasked", f"order {order_id} of {asked}: nobody asked for it, or for fewer")
-            unanswered[asked] -= 1
+            unknown[asked] -= 1
 
     async def _read_parts(self, note: OrderNote, at_once: asyncio.Semaphore) -> None:
         async with at_once:

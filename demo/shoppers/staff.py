@@ -203,7 +203,7 @@ class Staff:
             await asyncio.sleep(IDLE_S)
 
     async def run_attention(self) -> None:
-        """Mark orders that need attention as done, and run parked jobs again."""
+        """Mark orders that need attention as done, and retry dead letters."""
         while True:
             await self._tried(self._through("?needs_attention=true&limit=50", self._attend))
             await self._tried(self._retry_parked())

@@ -1,4 +1,4 @@
-"""Counts what happens in a simulation: latencies by endpoint, answers by code, outcomes of visits, and errors."""
+"""Counts what happens in a simulation: latencies by endpoint, responses by code, outcomes of visits, and errors."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ class Histogram:
 
 
 class EndpointStatistics(Struct, frozen=True):
-    """The statistics of one endpoint. `answers` counts successful answers by status, problems by code, and missing
-    answers by their reason."""
+    """The statistics of one endpoint. `responses` counts successful responses by status, problems by code, and missing
+    responses by their reason."""
 
     endpoint: str
     requests: int
     p50_ms: float
     p99_ms: float
     longest_ms: float
-    answers: dict[str, int]
+    responses: dict[str, int]
 
 
 class Tally:
@@ -70,7 +70,7 @@ class Tally:
     def requests(self) -> int:
         return sum(histogram.count for histogram in self._latencies.values())
 
-    def answered(self, endpoint: str, what: str, latency_ms: float) -> None:
+    def record(self, endpoint: str, what: str, latency_ms: float) -> None:
         """Count a response. `what` is its status or the problem's code, or the reason why there was no response."""
         self._latencies.setdefault(endpoint, Histogram()).add(latency_ms)
         self._responses.setdefault(endpoint, Counter())[what] += 1
@@ -82,7 +82,7 @@ class Tally:
             self.stories.append(story)
 
     def problems(self) -> dict[str, int]:
-        """Return the counts of all problems and missing answers, over all endpoints."""
+        """Return the counts of all problems and missing responses, over all endpoints."""
         total: Counter[str] = Counter()
         for responses in self._responses.values():
             total.update({what: count for what, count in responses.items() if not what.isdigit()})

@@ -10,7 +10,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. One more lost node, and the cluster may stand still"
+          summary: "{{ $labels.instance }} does not respond. One more lost node, and the cluster may stand still"
       - alert: KvstoreNoLeader
         expr: kvstore_has_leader == 0
         for: 30s
@@ -108,7 +108,7 @@ groups:
         expr: avg_over_time(kvstore_rocksdb_writes_slowed[10m]) > 0.2
         labels: {severity: ticket}
         annotations:
-          summary: "RocksDB on {{ $labels.instance }} slows down writes: the disk or the processor is too slow"
+          summary: "RocksDB on {{ $labels.instance }} slows down writes: the disk or the CPU is too slow"
       - alert: KvstoreSnapshotsRepeat
         expr: increase(kvstore_snapshots_installed_total[1h]) > 2.5
         labels: {severity: ticket}
@@ -152,7 +152,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.service }} on {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.service }} on {{ $labels.instance }} does not respond"
       - alert: ShopErrors
         expr: >
           sum by (service) (rate(http_request_seconds_count{status=~"5.."}[5m]))
@@ -169,7 +169,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Payments and refunds wait: there are too few workers, or none works"
-      # Until the order service has these events, it does not know of ended sessions and of erased accounts.
+      # Until the order service has these events, it does not know of revoked sessions and of erased accounts.
       - alert: ShopOrdersBehindUsers
         expr: max(webhook_lag_seconds{subscriber="orders"}) > 120
         for: 1m

@@ -16,7 +16,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "10.0.0.1:7441 does not answer. One more lost node, and the cluster may stand still"
+              summary: "10.0.0.1:7441 does not respond. One more lost node, and the cluster may stand still"
   - name: KvstoreNoLeader
     interval: 15s
     input_series:
@@ -243,7 +243,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "RocksDB on 10.0.0.1:7441 slows down writes: the disk or the processor is too slow"
+              summary: "RocksDB on 10.0.0.1:7441 slows down writes: the disk or the CPU is too slow"
   - name: KvstoreSnapshotsRepeat
     interval: 15s
     input_series:
@@ -325,7 +325,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7442", job: shop, service: users}
             exp_annotations:
-              summary: "users on 10.0.0.1:7442 does not answer"
+              summary: "users on 10.0.0.1:7442 does not respond"
   - name: ShopErrors
     interval: 15s
     input_series:

@@ -121,7 +121,7 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
     help="Prove the keys by secrets, and not by certificates. Each is in a private file here, with the name of its "
     "program. The file is made if it is missing. A URL names it: kvstore://host:port?secret_file=FILE",
 )  # fmt: skip
-@click.option("--drop-old", is_flag=True, help="Take away the rights that only older versions needed.")
+@click.option("--drop-old", is_flag=True, help="Revoke the rights that only older versions needed.")
 @click.option(
     "--service", type=click.Choice(["users", "orders"]),
     help="This cluster is only for one service. Make the keys of the programs that use it.",
@@ -162,12 +162,12 @@ def access(
 )  # fmt: skip
 @click.option("--encoding", default="", show_default="found from the file", help="Such as shift_jis or cp1251.")
 @click.option(
-    "--pictures", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Look for each picture in this folder first, by the name of its file.",
+    "--images", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
+    help="Look for each image in this folder first, by the name of its file.",
 )  # fmt: skip
 @click.option(
-    "--picture-network", "image_networks", multiple=True, callback=parsed_networks,
-    help="An internal address or network from which pictures may come, such as 10.1.0.0/16. May be repeated.",
+    "--image-network", "image_networks", multiple=True, callback=parsed_networks,
+    help="An internal address or network from which images may come, such as 10.1.0.0/16. May be repeated.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")
 def import_products(endpoints: str, file: Path, **options: Any) -> None:
@@ -191,11 +191,11 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
 @endpoints_option("orders")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(
-    "--pictures", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Also write the pictures into this folder. Another shop needs them for its import.",
+    "--images", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
+    help="Also write the images into this folder. Another shop needs them for its import.",
 )  # fmt: skip
-def export_products(endpoints: str, file: Path, pictures: Path | None) -> None:
+def export_products(endpoints: str, file: Path, images: Path | None) -> None:
     """Export all products as a CSV file, which `import` can read."""
     from services.admin.import_export import run_export
 
-    uvloop.run(run_export(endpoints, file, pictures))
+    uvloop.run(run_export(endpoints, file, images))

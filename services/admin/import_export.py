@@ -36,7 +36,7 @@ async def run_import(
     *,
     currency: str,
     encoding: str,
-    pictures: Path | None,
+    images: Path | None,
     image_networks: Networks,
     is_dry_run: bool,
     as_json: bool,
@@ -45,7 +45,7 @@ async def run_import(
     `ValueError` if the currency does not exist."""
     report, began_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    async with kvstore.connect(endpoints) as store, image_sources(pictures, image_networks) as sources:
+    async with kvstore.connect(endpoints) as store, image_sources(images, image_networks) as sources:
         currency = currency.upper() or await _usual_currency(store)
         if currency not in MINOR_DIGITS:
             raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
@@ -122,7 +122,7 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         where = ", ".join(filter(None, (one.value, one.country, f"such as {one.sku}")))
         print(f"Variants: {one.variants} ({where}). {OBSTACLES[one.code]} [{one.code}]")
     if is_dry_run:
-        print("This was a dry run. It has changed nothing, and fetched no picture.")
+        print("This was a dry run. It has changed nothing, and fetched no image.")
     elif counts.rows_done < counts.rows:
         print("The import broke off. Each imported product is whole. Run the same command again: it doubles nothing.")
 
@@ -148,7 +148,7 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
                 with _new(images / file_name(one, size)) as file:
                     file.write(record.value)
     unfinished.replace(path)
-    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} pictures are in {images}." if images else ""))
+    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} images are in {images}." if images else ""))
 
 
 def _new(path: Path) -> BinaryIO:

@@ -1,7 +1,8 @@
 """`python -m services reconcile-credit`: makes the ledger of store credit agree with the orders again, after a restore.
 
-The orders decide, whichever store was restored. So the ledger gets what they know to have succeeded, and loses what
-they do not know. A request that is still open stays as it is: its job finds the result, or sends it again.
+The orders decide, whichever store was restored. The ledger gains each operation that an order shows as
+succeeded, and loses each that no order knows. A request that is still open stays as it is: its job finds the result, or
+retries it.
 
 The ledger is closed while it is corrected. So no request takes effect between the read of an order and its correction.
 """

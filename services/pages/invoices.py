@@ -86,7 +86,7 @@ async def save_settings(visit: Visit) -> None:
 
 
 async def export(visit: Visit) -> web.Response:
-    """Answer with the file of whole days. They are days in the time zone of the documents' dates."""
+    """Respond with the file of whole days. They are days in the time zone of the documents' dates."""
     first, last = _day(visit, "issued_from"), _day(visit, "issued_to")
     settings, _ = await _settings(visit)
     zone = ZoneInfo(settings.time_zone if settings else "UTC")

@@ -3,8 +3,8 @@
 So the same template makes a page with and without JavaScript. The script (`static/live.js`) only has to bring the
 browser's page up to date. The first event comes at once, so nothing is missed between the page and its stream.
 
-A stream ends if the visitor's token ends, if a service fails, or after `LIFE_S`. Then the script opens a new one, and
-the visitor's rights are checked again.
+A stream ends if the visitor's token expires, if a service fails, or after `LIFE_S`. Then the script opens a new one,
+and the visitor's rights are checked again.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Streams:
             raise Refusal("too_many_streams", 429)
 
         async def event() -> bytes:
-            visit.away.clear()
+            visit.unavailable.clear()
             view = await show(visit)
             if not isinstance(view, View):
                 raise Refusal("not_found", 404)

@@ -150,7 +150,7 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
 
 
 async def cancel_order(visit: Visit) -> None:
-    body = {"reason": visit.text("reason") or None, "written_off": visit.pieces("written_off", may_be_none=True)}
+    body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", may_be_none=True)}
     await visit.command(order_path(visit, "/cancel"), body)
     visit.say(N_("The order is being cancelled."))
 
@@ -168,5 +168,5 @@ async def change_address(visit: Visit) -> None:
 
 async def request_return(visit: Visit) -> None:
     reason = visit.text("reason") or visit.reader.text(N_("No reason was given"))
-    await visit.command(order_path(visit, "/returns"), {"lines": visit.pieces(), "reason": reason})
+    await visit.command(order_path(visit, "/returns"), {"lines": visit.quantities(), "reason": reason})
     visit.say(N_("The return is requested."))

@@ -67,7 +67,7 @@ class View:
 
 
 async def read_style(request: web.Request) -> web.Response:
-    """Answer with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
+    """Respond with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
     kept = "public, max-age=31536000, immutable" if request.path == STYLE_PATH else "no-store"
     return web.Response(body=STYLE, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
 

@@ -139,7 +139,7 @@ class Router:
         response: web.StreamResponse
         try:
             await self._admit(page, visit)
-            if not page.is_file and visit.token_ends_soon and await visit.renew(is_optional=True):
+            if not page.is_file and visit.token_expires_soon and await visit.renew(is_optional=True):
                 # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
                 # and not with a page that may be slow. Then it sends the same request again.
                 response = web.Response(status=307, headers={"Location": visit.link()})
@@ -147,9 +147,9 @@ class Router:
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
             elif request.method == "POST" and visit.refusal is None:  # a copy without the token must not get a cookie
-                response = await self._sent.once(visit, partial(self._answer, page, visit))
+                response = await self._sent.once(visit, partial(self._respond, page, visit))
             else:
-                response = await self._answer(page, visit)
+                response = await self._respond(page, visit)
         except Exception as error:
             response = _failure(visit, _refusal_of(error, visit))
         remember(response)
@@ -171,7 +171,7 @@ class Router:
             if request.method == "POST":  # also beyond the limit, so that the response can have what was typed
                 await self._read_form(page, visit)
 
-    async def _answer(self, page: Page, visit: Visit) -> web.Response:
+    async def _respond(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
@@ -189,7 +189,7 @@ class Router:
         if page.is_file:
             visit.set_user(None)
         else:
-            await visit.renew()  # the token or the session has ended, or the signing key was dropped
+            await visit.renew()  # the token has expired, the session was revoked, or the signing key was dropped
         return await _run(page, visit)
 
     async def _read_form(self, page: Page, visit: Visit) -> None:
@@ -198,7 +198,7 @@ class Router:
             raise Refusal("foreign_form", 403)
         try:
             if page.who is Who.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
-                # If the session has ended, the files are dropped, and the other fields are held.
+                # If the session has expired, the files are dropped, and the other fields are held.
                 await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
                 if visit.user is not None:
@@ -350,7 +350,7 @@ def _failure(visit: Visit, refusal: Refusal) -> web.Response:
         return View("shop/sign_in_beside.html", held=held, factor_page=SECOND_FACTOR_PAGE).response(visit, 403)
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
-    visit.away.clear()
+    visit.unavailable.clear()
     request_id = visit.request[NOTES].request_id
     view = View("failure.html", refusal=refusal, can_repeat=_can_repeat(visit, refusal), request_id=request_id)
     return view.response(visit, refusal.status)

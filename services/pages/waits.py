@@ -94,7 +94,7 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     match turn.step:
         case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
-            return N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
+            return N_("The payment provider has not responded. We keep asking, and never charge twice."), {}
         case Step.PROCESS_PAYMENT if state is PaymentState.VOIDING:
             return N_("The payment provider is releasing the money that it holds."), {}
         case Step.PROCESS_PAYMENT:
@@ -123,7 +123,7 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
         case Step.SHIP if any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
             count: dict[str, object] = {"count": _to_ship(order)}
-            return N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
+            return N_("Units to ship: %(count)s. If a lost unit is out of stock, the shop cancels it."), count
         case Step.SHIP:
             return N_("The goods have to be packed and shipped."), {}
         case Step.COLLECT_CASH:

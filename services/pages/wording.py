@@ -29,7 +29,7 @@ STATES: Final = {
     "expired": (N_("Expired"), "plain"),
     "created": (N_("Started"), "info"),
     "authorising": (N_("At the provider"), "info"),
-    "unknown": (N_("No answer yet"), "warn"),
+    "unknown": (N_("No response yet"), "warn"),
     "requires_action": (N_("Not paid yet"), "warn"),
     "authorised": (N_("Authorised"), "info"),
     "due_on_delivery": (N_("To be paid on delivery"), "info"),
@@ -68,8 +68,8 @@ ORDER_EVENTS: Final = {
     "order.cancelling": N_("The order is being cancelled"),
     "order.cancelled": N_("The order is cancelled"),
     "order.expired": N_("The time to pay is over"),
-    "order.lines_cancelled": N_("Pieces were cancelled"),
-    "order.lines_lost": N_("Pieces got lost"),
+    "order.lines_cancelled": N_("Units were cancelled"),
+    "order.lines_lost": N_("Units got lost"),
     "order.invoice_reissued": N_("The invoice was cancelled and issued again"),
     "order.dispute_opened": N_("The payment was disputed at the bank"),
     "order.dispute_won": N_("The bank decided the dispute for the shop"),
@@ -102,7 +102,7 @@ WORK_LISTS: Final = {
     "delivery": N_("Parcels on their way"),
 }
 ATTENTION: Final = {
-    "late_capture": N_("The money arrived after the order had ended. Check that it was refunded."),
+    "late_capture": N_("The money arrived after the order was closed. Check that it was refunded."),
     "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
     "refund_by_hand": N_("Send the refund to the customer yourself. Then press “I have sent the money” at the order."),
     "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
@@ -122,16 +122,16 @@ ATTENTION: Final = {
     "dispute_won": N_("You have won the dispute, and have the money again. Cancelled or returned goods are refunded."),
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, and ask your accountant about the tax."),
     "document_failed": N_("An invoice or a credit note could not be made. Have the cause removed, then run its job."),
-    "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
+    "address_erased": N_("The customer's address is erased. Cancel any unshipped units, and check the refunds."),
 }
 OWNER_EMAILS: Final = {
     "orders": N_("New orders"),
     "cancellations": N_("Cancelled orders"),
     "returns": N_("Returns to decide"),
     "attention": N_("Chargebacks, holds, and other orders that need attention"),
-    "alarms": N_("Alarms about the whole shop"),
+    "alarms": N_("Alerts about the whole shop"),
 }
-ALARMS: Final = {
+ALERTS: Final = {
     "unpaid_orders": N_(
         "There were too many unpaid orders, so the shop refused further ones. Cancel those that look fake, or raise the"
         " limits under “Setup”."
@@ -159,7 +159,7 @@ JOB_KINDS: Final = {
     "list-payments": N_("Compare payments with the provider's books"),
     "changes": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
-    **dict.fromkeys(("users.mail", "order-mail"), N_("Send a mail")),
+    **dict.fromkeys(("users.mail", "order-mail"), N_("Send an email")),
 }
 # The subject of these jobs begins with the id of an order.
 JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
@@ -191,12 +191,12 @@ LINE_PROBLEMS: Final = {
     "product_unavailable": N_("This product is no longer for sale. Remove it."),
     "product_changed": N_("This product has changed. Press Update if you still want it."),
     "mixed_currencies": N_("This product has another currency than the cart. Remove it."),
-    "total_too_large": N_("The total is too large for one order. Take fewer pieces."),
-    "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
-    "insufficient_stock": N_("There are not enough pieces in stock. Reduce the quantity, or remove the product."),
+    "total_too_large": N_("The total is too large for one order. Reduce the quantity."),
+    "too_many_pieces": N_("One order cannot have this many units. Reduce the quantity."),
+    "insufficient_stock": N_("There are not enough units in stock. Reduce the quantity, or remove the product."),
 }
 
-_AWAY: Final = N_("The shop does not answer at the moment. Try again in a few seconds.")
+_UNAVAILABLE: Final = N_("The shop is unavailable at the moment. Try again in a few seconds.")
 _LATER: Final = N_("There were too many attempts. Wait a few minutes, then try again.")
 _OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the error of each field says what is wrong
 _MARKED: Final = N_("Please correct the marked field.")
@@ -204,10 +204,10 @@ _CHANGED: Final = N_("Your cart or a price has changed. Check the new total, the
 _OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try again.")
 REFUSALS: Final = {
     # of the pages themselves
-    "users_away": N_(
+    "users_unavailable": N_(
         "Accounts are not available at the moment. While you are still signed in, you can go on with orders."
     ),
-    "orders_away": N_(
+    "orders_unavailable": N_(
         "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
     ),
     "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
@@ -221,12 +221,12 @@ REFUSALS: Final = {
     ),
     "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
     "outdated_form": _OUTDATED,
-    "no_pieces": N_("Choose at least one piece."),
+    "no_quantity": N_("Choose at least one unit."),
     "sku_taken": N_("A product with this SKU exists already."),
     "handle_taken": N_("Another product has this address."),
     "no_variants": N_("A product needs at least one variant. To stop selling it, switch off “For sale”."),
     "product_too_large": N_(
-        "The product would be too large. Shorten its description, or use fewer variants or pictures."
+        "The product would be too large. Shorten its description, or use fewer variants or images."
     ),
     "category_taken": N_("There is a category with this name at this place already."),
     "category_not_empty": N_("There are categories inside of this one. Move or remove them first."),
@@ -240,7 +240,9 @@ REFUSALS: Final = {
     # of the services
     "country_not_served": N_("We do not deliver to this country. Choose another one."),
     "no_tax_rate": N_("We cannot sell one of these products to this country. Choose another country, or ask the shop."),
-    "no_shipping_rate": N_("We cannot ship these goods to this country. Take fewer pieces, or choose another country."),
+    "no_shipping_rate": N_(
+        "We cannot ship these goods to this country. Reduce the quantity, or choose another country."
+    ),
     "coupon_unknown": N_("There is no coupon with this code."),
     "coupon_expired": N_("This coupon is not valid at this time."),
     "coupon_used_up": N_("This coupon is used up."),
@@ -255,13 +257,13 @@ REFUSALS: Final = {
     "malformed_request": N_("The request is not valid. Open the page again."),
     **dict.fromkeys(_OF_FIELDS, _MARKED),
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
-    "body_too_large": N_("This is too large. A picture may have at most 8 MiB, and a file of products 64 MiB."),
+    "body_too_large": N_("This is too large. An image may have at most 8 MiB, and a file of products 64 MiB."),
     "invalid_file": N_(
         "This is not a product file of Shopify, of WooCommerce, or of this shop. Choose a CSV file whose first row "
         "names the columns."
     ),
-    "import_running": N_("Another import is running. Wait until it has ended, or stop it."),
-    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
+    "import_running": N_("Another import is running. Wait until it has finished, or stop it."),
+    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP image of at most 25 megapixels."),
     "order_changed": N_(
         "The order has changed since you opened it, so nothing was done. Check it as it is now, and send the form"
         " again."
@@ -284,12 +286,12 @@ REFUSALS: Final = {
     "account_blocked": N_("This account is blocked. Ask the shop why."),
     "invalid_mail_token": N_("This link was used or has expired, or it is for another account. Ask for a new one."),
     "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
-    "email_not_confirmed": N_("This person must first set a new password with a link from a mail."),
+    "email_not_confirmed": N_("This person must first set a new password with a link from an email."),
     "last_admin": N_("The shop needs at least one admin."),
     "admin_account": N_("This account is an admin. Give it another role first."),
     "product_unavailable": N_("This product is no longer for sale."),
-    "insufficient_stock": N_("There are not enough pieces in stock."),
-    "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
+    "insufficient_stock": N_("There are not enough units in stock."),
+    "too_many_pieces": N_("One order cannot have this many units. Reduce the quantity."),
     "too_many_lines": N_("The cart is full. Order it, or remove a product."),
     "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
     "unpaid_budget": N_("We cannot reserve so much without payment now. Pay in another way, or order less."),
@@ -299,7 +301,7 @@ REFUSALS: Final = {
     "payment_in_progress": N_("A payment is in progress already. Wait for its result."),
     "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
-    "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
+    "not_in_order": N_("A quantity is too large. Check the numbers in the form."),
     "too_many_reissues": N_("This invoice cannot be issued again. Correct it outside the shop."),
     "no_e_invoice": N_("There is no e-invoice for this document. Please print its page."),
     "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
@@ -325,11 +327,11 @@ REFUSALS: Final = {
         " Then mark the amount that is due."
     ),
     "amount_too_large": N_("The amount is too large."),
-    "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
+    "outcome_unknown": N_("The shop did not respond in time. It may have done what you asked."),
     "internal": N_("The shop has made a mistake. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
-    **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _AWAY),
-    **dict.fromkeys(("provider_unavailable", "body_timeout"), _AWAY),
+    **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
+    **dict.fromkeys(("provider_unavailable", "body_timeout"), _UNAVAILABLE),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
 }
 _FIELD_ERRORS: Final = {
@@ -353,7 +355,7 @@ _FIELD_ERRORS: Final = {
     "invalid_region": N_("This is not a region of this country."),
     "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
     "too_many_variants": N_("A product can have at most 250 variants."),
-    "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add pieces to each."),
+    "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add units to each."),
     "other_digits": N_("This currency has another number of decimals. Type one price for all variants."),
 }
 # These refusals are about one field, though they do not name it.

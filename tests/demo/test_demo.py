@@ -28,6 +28,7 @@ from tests.support.rig.shop import (
     SandboxProcess,
     ServiceProcess,
     WorkerProcess,
+    sandbox_variables,
 )
 
 KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove

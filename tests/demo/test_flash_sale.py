@@ -30,7 +30,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
 
         assert (sale.state, sale.failure) == ("done", "")
         assert (sale.sold, sale.paid, sale.left, sale.oversold) == (12, 12, 0, 0)
-        assert 0 < sale.turned_away < sale.buyers
+        assert 0 < sale.refused < sale.buyers
         assert (told[0].state, told[-1], sale.stock[-1][1]) == ("preparing", sale, 0)
         assert await shop.on_hand(sale.sku) == await shop.reserved(sale.sku) == 0
         assert (await (await shop.orders.get("/v1/products")).json())["data"] == []

@@ -56,7 +56,7 @@ async def test_a_request_is_sent_again_with_its_key_until_there_is_a_response() 
     assert (response.status, response.body, response.attempts) == (201, {"id": 1}, 3)
     assert keys == ["k"] * 3
     (figures,) = tally.endpoints()
-    assert figures.answers == {"store_unavailable": 1, "connection_lost": 1, "201": 1}
+    assert figures.responses == {"store_unavailable": 1, "connection_lost": 1, "201": 1}
     assert tally.error_count == 0
 
 

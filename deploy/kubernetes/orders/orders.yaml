@@ -1,6 +1,6 @@
 # The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
 # BANK_TRANSFER_INSTRUCTIONS or what another payment provider needs (docs/shop/payments.md).
-# For mails about orders, it also has MAIL_URL (docs/shop/emails.md).
+# For emails about orders, it also has MAIL_URL (docs/shop/emails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment

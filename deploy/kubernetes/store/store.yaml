@@ -51,7 +51,7 @@ spec:
     metadata:
       labels: {app: kvstore}
     spec:
-      # A node that stops hands over its leadership and answers its requests, in less than 10 s.
+      # A node that stops transfers its leadership and finishes its requests, in less than 10 s.
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -97,7 +97,7 @@ spec:
             - {name: peers, containerPort: 7411}
             - {name: clients, containerPort: 7421}
             - {name: metrics, containerPort: 7441}
-          # A node that reads a long log at its start answers after minutes.
+          # A node that reads a long log at its start responds after minutes.
           startupProbe:
             httpGet: {path: /livez, port: metrics, scheme: HTTPS}
             periodSeconds: 5
@@ -110,7 +110,7 @@ spec:
             httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
-          # No limit for the processor: a node that has to pause loses its leadership.
+          # No limit for the CPU: a node that has to pause loses its leadership.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 4Gi}

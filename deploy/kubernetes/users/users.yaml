@@ -1,5 +1,5 @@
 # The user service. The secret `users` is its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET, and what
-# mails need: MAIL_URL and SHOP_URL (docs/shop/emails.md).
+# emails need: MAIL_URL and SHOP_URL (docs/shop/emails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment

@@ -1,8 +1,8 @@
 """Checks that nobody has removed or changed an entry of an audit log.
 
 The access keys of the services cannot do that. An admin key can, and so can everybody in a store without access keys.
-An entry is written together with its origin and its indexes, and all of them expire together. So the rest shows that
-one part is missing. If somebody deletes all parts, only `recorded_changes.py` may notice.
+An entry is written together with its origin and its indexes, and all of them expire together. If one of these records
+is missing, the others reveal that. If somebody deletes all parts, only `recorded_changes.py` may notice.
 """
 
 from __future__ import annotations

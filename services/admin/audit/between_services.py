@@ -1,4 +1,4 @@
-"""Checks that each erasure and each ended session has arrived at the order service, and has its effect there.
+"""Checks that each erasure and each revoked session has arrived at the order service, and has its effect there.
 
 Two stores have no common revision, and an event may be on its way. So the auditor reads in this order:
 
@@ -9,7 +9,7 @@ Two stores have no common revision, and an event may be on its way. So the audit
 The checks begin with the user service's own records, and not with its events. So they also find an event that was never
 written. If the mark is missing, and no event for it is still to be sent, the event is lost.
 
-Both services forget an ended session when its tokens have expired. So only those of the last ten minutes are checked.
+Both services forget a revoked session when its tokens have expired. So only those of the last ten minutes are checked.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ERASURE_LOST: Final = declare("erasure_lost", "The order service knows each eras
 ERASURE_LATE: Final = declare("erasure_late", "The event of an erasure is on its way for at most an hour.")
 SIGN_OUT_LOST: Final = declare(
     "sign_out_lost",
-    "The order service knows each ended session that may still have a valid token, or its event is on its way.",
+    "The order service knows each revoked session that may still have a valid token, or its event is on its way.",
 )
 ERASED_EXISTS: Final = declare("erased_account_exists", "No account exists that the order service knows as erased.")
 ERASED_ORDERS: Final = declare(
@@ -125,7 +125,7 @@ async def _on_their_way(orders: View, users: View, sent: Acknowledged) -> _OnThe
 
 
 async def _ended_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvstore.Record, bool]]:
-    """Yield each session that has ended within the life of a token, and whether the order service knows that."""
+    """Yield each session that was revoked within the life of a token, and whether the order service knows that."""
     since_ms = now_ms() - TOKEN_TTL_S * 1000
     known = {_last_part(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
     all_before_s = max((int(name[1:]) for name in known if name.startswith(_ALL) and name[1:].isdecimal()), default=0)

@@ -34,7 +34,7 @@ ITEM: Final = declare(
     "product_item", "Each SKU belongs to one product, and is sold with the price and the terms that this product shows."
 )
 HANDLE: Final = declare("product_handle", "Each product is found by its handle, and each handle leads to its product.")
-PICTURE: Final = declare("product_picture", "The shop has the files of all pictures of products, and no others.")
+IMAGE: Final = declare("product_picture", "The shop has the files of all images of products, and no others.")
 TREE: Final = declare("category_tree", "Each category leads up to the top, and no two at one place have the same name.")
 
 
@@ -67,7 +67,7 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
         view.findings.add(HANDLE, key, product_id, "none")
     held = {record.key async for record in view.scan(PICTURES, keys_only=True)}
     for key in sorted(held ^ images):
-        view.findings.add(PICTURE, key, *(("none", "a record") if key in held else ("a record", "none")))
+        view.findings.add(IMAGE, key, *(("none", "a record") if key in held else ("a record", "none")))
     await _check_categories(view)
     return count, skus
 

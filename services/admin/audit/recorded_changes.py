@@ -5,7 +5,7 @@ last change ends with the present value. If that is not so, somebody has changed
 checked by counting the values, and not in the order of the entries: the clocks of two processes differ.
 
 Two things are allowed:
-- Entries end after 180 days. So the change that follows an older entry may be missing.
+- Entries expire after 180 days. So the change that follows an older entry may be missing.
 - Commands of the operator, such as `seed`, write no entries about prices. Their products have no `changed_by`.
 """
 

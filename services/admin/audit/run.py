@@ -1,7 +1,7 @@
 """Runs all checks of the auditor, and makes the report.
 
-The auditor reads each service's store as it was at one revision. If a store compacts its history meanwhile and forgets
-that revision, the auditor starts again at a newer one.
+The auditor reads each service's store as it was at one revision. If a store compacts that revision meanwhile, the
+auditor starts again at a newer one.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from services.orders.records.products import CATEGORIES, HANDLES, ITEMS, PICTURE
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
 
-# If a revision is forgotten three times, the store keeps too little history for its size.
+# If a revision is compacted three times, the store keeps too few MVCC versions for its size.
 RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, PRODUCTS, ITEMS, HANDLES, PICTURES, CATEGORIES,
-    responses.ANSWERS, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
     entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
 )  # fmt: skip
 
@@ -136,7 +136,7 @@ async def _run(
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["index entries"] += await check_staff_index(view)
-    checked["stored answers"] = await responses.check_responses(view)
+    checked["stored responses"] = await responses.check_responses(view)
     checked["carts"] = await responses.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])

@@ -45,7 +45,7 @@ _NEW_SETTINGS: Final = """\
 #STRIPE_API_KEY='sk_live_...'
 #STRIPE_WEBHOOK_SECRETS='whsec_...'
 
-# The mail server, and the address at which customers reach the shop. Without them, mails become files in data/mail.
+# The mail server, and the address at which customers reach the shop. Without them, emails become files in data/mail.
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='http://127.0.0.1:8000'
 

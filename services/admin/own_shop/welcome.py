@@ -1,5 +1,5 @@
 """The process of `make shop` that talks to the owner. It gives each program its access key, makes the first admin's
-account, and says when the shop answers."""
+account, and says when the shop is ready."""
 
 from __future__ import annotations
 

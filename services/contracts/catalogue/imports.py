@@ -109,13 +109,13 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "no_downloads": "The product is imported without its downloads. You have to send them yourself.",
     "value_left_out": "The shop cannot take this value. The row is imported without it.",
     "no_place": "The shop has no place for this value. The row is imported without it.",
-    "description_cleaned": "The description had a script, a frame or a picture. These are left out.",
+    "description_cleaned": "The description had a script, a frame or an image. These are left out.",
     "damaged_text": "Some characters cannot be read. Save the file as UTF-8, and import it again.",
     "unread_columns": "The shop has no place for these columns.",
-    "picture_unreachable": "The picture cannot be fetched. A new import tries it again.",
-    "picture_internal": "The picture has an internal address, so it is not fetched.",
-    "picture_missing": "This is neither the address of a picture, nor a file in a folder of pictures.",
-    "picture_invalid": "The picture is too large, or is not a JPEG, PNG or WebP image.",
+    "picture_unreachable": "The image cannot be fetched. A new import tries it again.",
+    "picture_internal": "The image has an internal address, so it is not fetched.",
+    "picture_missing": "This is neither the address of an image, nor a file in a folder of images.",
+    "picture_invalid": "The image is too large, or is not a JPEG, PNG or WebP image.",
 }
 
 

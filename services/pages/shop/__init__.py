@@ -1,0 +1,1 @@
+"""The pages for customers. A purchase leads through `products.py`, `cart.py`, `checkout.py` and `paying.py`."""

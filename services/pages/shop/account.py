@@ -98,12 +98,12 @@ async def change_password(visit: Visit) -> None:
 
 async def change_email(visit: Visit) -> None:
     await visit.users.send("POST", f"{_ME}/email", {"email": visit.text("email"), "password": visit.password()})
-    visit.say(N_("A mail with a link is on its way to the new address."))
+    visit.say(N_("An email with a link is on its way to the new address."))
 
 
 async def verify_email(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/email-verifications")
-    visit.say(N_("A mail with a link is on its way."))
+    visit.say(N_("An email with a link is on its way."))
 
 
 async def show_confirmation(visit: Visit) -> View:

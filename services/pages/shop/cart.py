@@ -160,14 +160,14 @@ async def _set_lines(
 ) -> CartBody | None:
     """Set the quantities of products, by SKU. 0 removes one. Returns the cart of a user, and None for a guest."""
     if min(quantities.values()) < 0:
-        raise Refusal("no_pieces")
+        raise Refusal("no_quantity")
     if max(quantities.values()) > QUANTITY_MAX:
         raise Refusal("too_many_pieces")
     if visit.user is None:
         lines = {name: count for name, count in (visit.memory.guest_cart | quantities).items() if count}
         if len(lines) > LINES_MAX or not cart_fits(lines):
             raise Refusal("too_many_lines", 409)
-        visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
+        visit.memory.guest_cart, visit.memory.cart_units = lines, sum(lines.values())
         return None
     if cart is None:
         key = visit.header_value("key") if visit.form else visit.new_key()
@@ -190,9 +190,9 @@ async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
 async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     """Have the order service price the cart in the cookies."""
     lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
-    if visit.user is None and units < visit.memory.cart_pieces:  # the browser has not kept or sent all cookies
+    if visit.user is None and units < visit.memory.cart_units:  # the browser has not kept or sent all cookies
         visit.say(_NOT_ALL_STAYED)
-        visit.memory.cart_pieces = units
+        visit.memory.cart_units = units
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
     return (await visit.orders.send("POST", "/v1/quote", body)).decoded(QuoteBody) if lines else None
 
@@ -206,7 +206,7 @@ def _held(cart: CartBody | QuoteBody | None) -> dict[str, int]:
 
 
 def _count(visit: Visit, cart: CartBody | None) -> None:
-    visit.memory.cart_pieces = sum(line.quantity for line in cart.lines) if cart is not None else 0
+    visit.memory.cart_units = sum(line.quantity for line in cart.lines) if cart is not None else 0
 
 
 PAGES: Final = [Page("/cart", show_cart, actions={"update": update})]

@@ -141,13 +141,13 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         with suppress(Refusal):  # the order matters more. At worst, a cancellation puts its goods into the cart again
             await visit.command("/v1/carts")
     else:
-        reply = await visit.command("/v1/guest-orders", body | {"lines": visit.pieces()})
+        reply = await visit.command("/v1/guest-orders", body | {"lines": visit.quantities()})
         placed = reply.decoded(GuestOrderBody)
         order = placed.order
         visit.keep_order_token(order.id, placed.token)
     memory = visit.memory  # another tab may have added more to the cart of a guest
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
-    memory.cart_pieces, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
+    memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     visit.say(N_("Thank you. Your order is placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         saved = None

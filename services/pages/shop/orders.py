@@ -44,7 +44,7 @@ async def show_order(visit: Visit) -> View:
         "shop/order.html",
         view=view,
         invoicing=invoicing,
-        pictures=images,
+        images=images,
         ways=ways,
         qr_image=qr_image(view.payment),
     )

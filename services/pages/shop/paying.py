@@ -24,7 +24,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, PAYMENT_FLOWS
 
-_RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds
+_RESULT_WITHIN_S: Final = 4  # a provider usually responds within two seconds
 
 
 class Way(NamedTuple):

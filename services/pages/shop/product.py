@@ -72,14 +72,14 @@ async def show_product(visit: Visit) -> View:
     chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
     unpaid = await unpaid_order(visit) if chosen.available == 0 else None
     has_last_unit = unpaid is not None and any(line.sku == chosen.sku for line in unpaid.lines)
-    shown = visit.parameter("picture") or chosen.picture
+    shown = visit.parameter("image") or chosen.picture
     return View(
         "shop/product.html",
         product=product,
         variant=chosen,
         is_gone=wanted not in ("", chosen.sku),
         options=[(place, choices(variants, chosen, place)) for place in range(len(product.options))],
-        picture=min(product.pictures, key=lambda image: image.hash != shown, default=None),
+        image=min(product.pictures, key=lambda image: image.hash != shown, default=None),
         category_path=await _category_path(visit, product),
         description=_cleaned(product.description),
         unpaid=unpaid if has_last_unit else None,
@@ -109,7 +109,7 @@ async def show_variant(visit: Visit) -> web.Response:
     return redirect(f"/products/{escaped(sold.handle)}?{urlencode({'sku': sold.sku})}")
 
 
-async def read_picture(visit: Visit) -> web.Response:
+async def read_image(visit: Visit) -> web.Response:
     """Pass an image on from the order service, with its header for caches."""
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
     headers = {"Cache-Control": reply.headers.get("Cache-Control", "no-store")}
@@ -120,5 +120,5 @@ async def read_picture(visit: Visit) -> web.Response:
 PAGES: Final = [
     Page(f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}", show_product, actions={"add": cart.add}),
     Page("/variant", show_variant),
-    Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_picture, is_file=True),
+    Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_image, is_file=True),
 ]

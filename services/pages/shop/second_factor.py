@@ -32,7 +32,7 @@ async def show(visit: Visit) -> View:
     issuer = visit.shop.shown_name[:_LABEL_CHARS_MAX]
     uri = pyotp.TOTP(secret).provisioning_uri(email[:_LABEL_CHARS_MAX], issuer_name=issuer)
     image = segno.make(uri, micro=False).svg_data_uri(scale=5, light="white")
-    return View("shop/second_factor_app.html", secret=secret, picture=image, codes=visit.text("codes").split())
+    return View("shop/second_factor_app.html", secret=secret, image=image, codes=visit.text("codes").split())
 
 
 async def begin(visit: Visit) -> web.Response:

@@ -34,7 +34,7 @@ async def sign_in(visit: Visit) -> str | web.Response:
     guest = visit.memory
     visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
     visit.take_tokens(granted)
-    visit.memory.guest_cart, visit.memory.cart_pieces = guest.guest_cart, sum(guest.guest_cart.values())
+    visit.memory.guest_cart, visit.memory.cart_units = guest.guest_cart, sum(guest.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
     visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
@@ -62,13 +62,13 @@ async def register(visit: Visit) -> str | web.Response:
 
 
 async def sign_out(visit: Visit) -> str:
-    """End the session. Even if the user service does not answer, the browser must forget its tokens."""
+    """Revoke the session. Even if the user service is unavailable, the browser must forget its tokens."""
     notice = N_("You are signed out.")
     try:
         if visit.user is not None:
             await visit.users.send("DELETE", "/v1/sessions/current")
     except Refusal as refusal:
-        if refusal.status != 401 or not visit.has_token:  # a token that has ended could not be renewed
+        if refusal.status != 401 or not visit.has_token:  # a token that has expired could not be renewed
             notice = N_("This browser is signed out. The session stays in your list until you end it there.")
     visit.forget_user()
     visit.say(notice)
@@ -77,7 +77,7 @@ async def sign_out(visit: Visit) -> str:
 
 async def ask_for_link(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
-    visit.say(N_("If this email has an account, a mail with a link is on its way."))
+    visit.say(N_("If this email has an account, an email with a link is on its way."))
 
 
 async def set_password(visit: Visit) -> str:

@@ -68,7 +68,7 @@ class _Acknowledged(Struct):
 
 
 def _say(visit: Visit, reply: Reply, done: str) -> None:
-    """Say what is done, and whether the order service knows that the account's sessions have ended."""
+    """Say what is done, and whether the order service knows that the account's sessions are revoked."""
     if reply.decoded(_Acknowledged).orders_acknowledged:
         message = N_("%(done)s The order service has confirmed it.")
     else:

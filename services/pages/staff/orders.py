@@ -145,7 +145,7 @@ async def accept_late(visit: Visit) -> None:
 
 
 async def refund(visit: Visit) -> None:
-    lines = visit.pieces(may_be_none=True)
+    lines = visit.quantities(may_be_none=True)
     for name in visit.form:
         if name.startswith("reduction:") and visit.text(name):
             lines.append({"sku": name.partition(":")[2], "amount": _money(visit, name)})
@@ -169,7 +169,7 @@ async def refund(visit: Visit) -> None:
 
 
 async def ship(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/shipments"), {"lines": visit.pieces(), **tracking_of(visit)})
+    await visit.command(order_path(visit, "/shipments"), {"lines": visit.quantities(), **tracking_of(visit)})
     visit.say(N_("The parcel is shipped."))
 
 
@@ -204,21 +204,23 @@ async def deliver(visit: Visit) -> None:
 
 
 async def lose(visit: Visit) -> None:
-    await visit.command(_part(visit, "shipments", "lose"), {"lines": visit.pieces(), "reason": visit.text("reason")})
-    visit.say(N_("The pieces are marked as lost. Ship them again, or cancel them."))
+    await visit.command(
+        _part(visit, "shipments", "lose"), {"lines": visit.quantities(), "reason": visit.text("reason")}
+    )
+    visit.say(N_("The units are marked as lost. Ship them again, or cancel them."))
 
 
 async def take_back(visit: Visit) -> None:
-    body = {"restocked": visit.pieces("restocked", may_be_none=True), "reason": visit.text("reason")}
+    body = {"restocked": visit.quantities("restocked", may_be_none=True), "reason": visit.text("reason")}
     await visit.command(_part(visit, "shipments", "take-back"), body)
     visit.say(N_("The parcel is taken back."))
 
 
 async def cancel_lines(visit: Visit) -> None:
-    restocked = visit.pieces("restocked", may_be_none=True)
-    body = {"lines": visit.pieces(), "restocked": restocked, "reason": visit.text("reason")}
+    restocked = visit.quantities("restocked", may_be_none=True)
+    body = {"lines": visit.quantities(), "restocked": restocked, "reason": visit.text("reason")}
     await visit.command(order_path(visit, "/cancel-lines"), body)
-    visit.say(N_("The pieces are cancelled."))
+    visit.say(N_("The units are cancelled."))
 
 
 async def write_off(visit: Visit) -> None:
@@ -244,11 +246,11 @@ async def receive(visit: Visit) -> None:
     # Both numbers begin as those of the whole return. Staff who lower only the first one also mean the second.
     restocked = [
         {**line, "quantity": count}
-        for line in visit.pieces("restocked", may_be_none=True)
+        for line in visit.quantities("restocked", may_be_none=True)
         if (count := min(line["quantity"], visit.number(f"pieces:{line['sku']}", 0)))
     ]
     body: dict[str, Any] = {
-        "received": visit.pieces(),
+        "received": visit.quantities(),
         "restocked": restocked,
         "note": visit.text("note") or None,
     }

@@ -46,7 +46,7 @@ class Queue(NamedTuple):
 
 
 async def _queues(visit: Visit) -> list[Queue]:
-    """Return the queue of each service that is not away. Raises `Refusal`."""
+    """Return the queue of each service that is available. Raises `Refusal`."""
 
     async def read(service: Service) -> Queue:
         after = {state: visit.parameter(f"{service.name}_{state}_after") for state in ("parked", "waiting")}
@@ -75,7 +75,7 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alarms, restore = await asyncio.gather(
+    (urgent, lists), statistics, queues, (_, steps), alerts, restore = await asyncio.gather(
         work(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _queues(visit),
@@ -88,7 +88,7 @@ async def show_overview(visit: Visit) -> View:
         revenue.update(interval.revenue)
     return View(
         "staff/overview.html",
-        alarms=alarms,
+        alerts=alerts,
         restore=restore,
         urgent=urgent,
         lists=lists,

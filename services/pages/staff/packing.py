@@ -43,7 +43,7 @@ async def show_slips(visit: Visit) -> View:
             raise
         slips = []  # the page says how many orders to choose
     units = {slip.order.id: {line.sku: line.quantity for line in slip.lines} for slip in slips}
-    return View("staff/slips.html", slips=slips, pieces=units, most=SLIPS_MAX)
+    return View("staff/slips.html", slips=slips, units=units, most=SLIPS_MAX)
 
 
 PAGES: Final = [

@@ -131,7 +131,7 @@ async def save(visit: Visit) -> str:
     """Save the whole form, and return the address of the part that its button belongs to.
 
     The stock is changed first. If that or the product is refused, the form is shown again as it was typed, without the
-    changes of stock that are done. It keeps its `stock_key` until the order service has answered about the stock. So
+    changes of stock that are done. It keeps its `stock_key` until the order service has responded about the stock. So
     units whose first response was lost are not added twice, whatever else is wrong with the form."""
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
@@ -164,7 +164,7 @@ async def save(visit: Visit) -> str:
     product_id = reply.decoded(ProductBody).id
     visit.say(N_("The product is created.") if is_new else N_("Your changes are saved."))
     if any(not row.variant.is_counted for row in changed):
-        visit.say(N_("Saved. The pieces do not limit sales until you tick “Count the stock, and stop selling at 0”."))
+        visit.say(N_("Saved. The units do not limit sales until you tick “Count the stock, and stop selling at 0”."))
     try:
         for row in of_new:
             await _adjust_stock(visit, row, stock_key)
@@ -172,13 +172,13 @@ async def save(visit: Visit) -> str:
     except Refusal as refusal:
         if is_new:  # its page has another address
             reason = visit.reader.text(refusal_text(refusal))
-            visit.say(N_("The product is created, but a picture or its stock is missing. %(reason)s"), reason=reason)
+            visit.say(N_("The product is created, but an image or its stock is missing. %(reason)s"), reason=reason)
         else:
             visit.form = {}  # all that was typed is stored
             raise
     button, _, subject = visit.text("then").partition(":")
     sku = subject if button in ("variants", "stock") else visit.parameter("sku")
-    part = "" if not button else f"#{button}" if button in ("variants", "stock") else "#pictures"
+    part = "" if not button else f"#{button}" if button in ("variants", "stock") else "#images"
     return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{part}"
 
 

@@ -151,9 +151,9 @@ class ProductForm:
         """Return the text of each image by its hash, in the order that the pressed button asks for."""
         images = list(self._product.pictures)
         place = next((place for place, one in enumerate(images) if one.hash == self._subject), None)
-        if place is not None and self._button in ("earlier", "later", "remove-picture"):
+        if place is not None and self._button in ("earlier", "later", "remove-image"):
             moved = images.pop(place)
-            if self._button != "remove-picture":
+            if self._button != "remove-image":
                 images.insert(max(place - 1, 0) if self._button == "earlier" else place + 1, moved)
         form, text = self._visit.form, self._visit.text
         return {one.hash: text(f"alt-{one.hash}") if f"alt-{one.hash}" in form else one.alt for one in images}

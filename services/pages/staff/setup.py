@@ -51,7 +51,7 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
-        Step("mail", N_("Mail"), "/staff/setup#step-mail", has_email),
+        Step("email", N_("Email"), "/staff/setup#step-email", has_email),
         Step("owner", N_("Emails to the owner"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )
@@ -85,11 +85,11 @@ async def save_budget(visit: Visit) -> None:
     visit.say(N_("Your changes are saved."))
 
 
-async def send_test_mail(visit: Visit) -> str:
+async def send_test_email(visit: Visit) -> str:
     body = {"email": visit.text("email"), "language": visit.reader.language}
     if (await visit.orders.send("POST", f"{_SHOP}/test-mail", body)).decoded(TestMailBody).failure:
-        return "/staff/setup#step-mail"
-    visit.say(N_("The test mail is sent. Check that it arrives."))
+        return "/staff/setup#step-email"
+    visit.say(N_("The test email is sent. Check that it arrives."))
     return "/staff/setup"
 
 
@@ -130,7 +130,7 @@ _TEXT_PAGE: Final = f"/staff/setup/{{name:{'|'.join(TextName)}}}/{{language:{'|'
 _ACTIONS: Final = {
     "name": save_name,
     "no-logo": remove_logo,
-    "mail": send_test_mail,
+    "mail": send_test_email,
     "owner": save_owner_emails,
     "budget": save_budget,
 }

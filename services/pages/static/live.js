@@ -1,6 +1,6 @@
 // Keeps a page up to date. The server sends the whole page again whenever it changes (live.py).
 // Only the differences are applied, so the focus, a click in progress, and typed text all survive.
-// The answer to a form has this script too, also if it is not live: see the last lines.
+// The response to a form has this script too, also if it is not live: see the last lines.
 
 const RETRY_MS = [500, 1000, 2000, 5000];
 const NOTICE_MS = 8000; // time to read what a form has done. After that, the next change removes the sentence
@@ -47,8 +47,8 @@ let failures = 0;
 // If the visitor may no longer see the page, load it again: the server then asks for a sign-in.
 // That would lose what was typed. So a page with a form in use stays, and the server holds the form when it is sent.
 async function findOutWhy() {
-  const answer = await fetch(address, { method: "HEAD" }).catch(() => null);
-  const isRefused = answer && ([403, 404].includes(answer.status) || new URL(answer.url).pathname === "/sign-in");
+  const response = await fetch(address, { method: "HEAD" }).catch(() => null);
+  const isRefused = response && ([403, 404].includes(response.status) || new URL(response.url).pathname === "/sign-in");
   if (isRefused && !document.querySelector("[data-keep]")) location.replace(address);
   else if (failures > 0) document.body.dataset.stream = "lost";
 }
@@ -85,7 +85,7 @@ function follow() {
 for (const type of ["input", "submit"]) {
   document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
 }
-// This page may be the answer to a form. Then Back would lead to the browser's question whether to send it again.
+// This page may be the response to a form. Then Back would lead to the browser's question whether to send it again.
 history.replaceState(null, "", location.href);
 if (document.querySelector(".stream-lost")) {
   document.addEventListener("visibilitychange", follow);

@@ -30,7 +30,7 @@ Parameters = Mapping[str, str | int | None]
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
 _LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wait for 60 s
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
-# A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
+# A search may return few items, though more follow. Then a list asks again, at most this often for one page.
 _ROUNDS_MAX: Final = 4
 _VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for responses that need neither
 # With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
@@ -93,15 +93,15 @@ class Backend:
         self.url = url
         self._calls: dict[object, int] = {}  # under way, by visit
 
-    def away(self) -> Refusal:
+    def unavailable(self) -> Refusal:
         """Return the refusal that says that this service is unavailable."""
-        return Refusal(f"{self.name}_away", 503, is_passing=True)
+        return Refusal(f"{self.name}_unavailable", 503, is_passing=True)
 
     @contextmanager
     def calling(self, visit: object) -> Iterator[None]:
         """Count a call of a visit. Raises `Refusal` if too many other visits wait for the service."""
         if visit not in self._calls and len(self._calls) >= _VISITS_MAX:
-            raise self.away()
+            raise self.unavailable()
         self._calls[visit] = self._calls.get(visit, 0) + 1
         try:
             yield
@@ -172,7 +172,7 @@ class Service:
                     await self._check(response)
                     return Reply(response.status, response.headers, await response.read())
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise self._away(error) from None
+            raise self._unavailable(error) from None
 
     async def changes(self, path: str) -> AsyncGenerator[None, None]:
         """Read a stream of server-sent events. Yield once for all events that have arrived together."""
@@ -185,11 +185,11 @@ class Service:
                     if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
                         yield
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise self._away(error) from None
+            raise self._unavailable(error) from None
 
-    def _away(self, error: Exception) -> Refusal:
-        log.warning("a service does not answer", url=self._backend.url, error=str(error) or type(error).__name__)
-        return self._backend.away()
+    def _unavailable(self, error: Exception) -> Refusal:
+        log.warning("a service is unavailable", url=self._backend.url, error=str(error) or type(error).__name__)
+        return self._backend.unavailable()
 
     async def _check(self, response: aiohttp.ClientResponse) -> None:
         if response.status < 400:
@@ -199,6 +199,6 @@ class Service:
         except msgspec.DecodeError:  # the response is from a proxy between the pages and the service
             raise aiohttp.ClientError(f"status {response.status}, without a problem body") from None
         if problem.code in _UNAVAILABLE_CODES:
-            raise self._backend.away()
+            raise self._backend.unavailable()
         is_passing = problem.retryable and problem.status == 503
         raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)

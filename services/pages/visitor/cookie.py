@@ -47,7 +47,7 @@ _PROXY_HEADERS: Final = ("X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Ho
 
 
 class SignedIn(Struct, frozen=True):
-    """A session of the user service. `expires_s` is the end of both tokens, in seconds since 1970."""
+    """A session of the user service. `expires_s` is when both tokens expire, in seconds since 1970."""
 
     user_id: int
     role: Role
@@ -68,7 +68,7 @@ class Memory(Struct):
     - `form_token`: each form must send it back. Another site cannot know it.
     - `browser`: each form has it too, but it stays at a sign-in or sign-out. It allows only to show a form again.
     - `guest_cart`: units by SKU, until the visitor signs in. Then the order service keeps the cart.
-    - `cart_pieces`: the number beside the link to the cart, as it was when the cart was last read.
+    - `cart_units`: the number beside the link to the cart, as it was when the cart was last read.
     - `language`: empty, unless the visitor has chosen one.
     - `notice`: a sentence for the next page, which says what a form has done.
     - `country`, `coupon`: the cart is priced with these. They are empty until the visitor chooses them.
@@ -80,7 +80,7 @@ class Memory(Struct):
     browser: str = field(default_factory=_new_form_token)
     user: SignedIn | None = None
     guest_cart: dict[str, int] = {}
-    cart_pieces: int = 0
+    cart_units: int = field(default=0, name="cart_pieces")  # the name in the cookies that browsers have
     language: str = ""
     notice: str = ""
     country: str = ""

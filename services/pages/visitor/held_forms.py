@@ -1,6 +1,6 @@
 """Keeps what was typed into a form whose author is no longer signed in.
 
-The session may have ended, or somebody else may have signed in in another tab. Then the response to the form is the
+The session may have expired, or somebody else may have signed in in another tab. Then the response to the form is the
 page to sign in. Its hidden field `held` has the form, encrypted, and without passwords. So the server keeps nothing,
 and the next person at this browser cannot read it.
 

@@ -1,8 +1,9 @@
 """Renews tokens in the background, so that no page has to wait for a slow user service.
 
 A refresh token is good only once. If a page gave up its request, the user service might still replace the token. Then
-the visitor's next attempt would look like a theft, and end the session. So the request goes on after the page is sent,
-and the visitor's next page takes its result. If that page reaches another process, the visitor may have to sign in.
+the visitor's next attempt would look like a theft, and revoke the session. So the request goes on after the page is
+sent, and the visitor's next page takes its result. If that page reaches another process, the visitor may have to sign
+in.
 """
 
 from __future__ import annotations

@@ -38,8 +38,8 @@ class SentForms:
         self._forms: dict[bytes, asyncio.Future[_Done | None]] = {}  # None: the form has failed
         self._places = 0  # a form has one, and more if it comes with a guest's cart
 
-    async def once(self, visit: Visit, answer: Callable[[], Awaitable[web.Response]]) -> web.Response:
-        """Return the response to the visitor's form. `answer` is called unless the same form has just succeeded."""
+    async def once(self, visit: Visit, respond: Callable[[], Awaitable[web.Response]]) -> web.Response:
+        """Return the response to the visitor's form. `respond` is called unless the same form has just succeeded."""
         name, loop = _name_of(visit), asyncio.get_running_loop()
         earlier = self._forms.get(name)
         if earlier is not None and (done := await asyncio.shield(earlier)) is not None:
@@ -48,12 +48,12 @@ class SentForms:
         places = 1 + len(visit.memory.guest_cart) // _LINES_AS_A_FORM
         # Large carts get only half of the places. Otherwise a few forms of one stranger would take all.
         if name in self._forms or self._places >= (_FORMS_MAX if places == 1 else _FORMS_MAX // 2):
-            return await answer()
+            return await respond()
         self._places += places
         outcome = self._forms[name] = loop.create_future()
         done = None
         try:
-            response = await answer()
+            response = await respond()
             if response.status == 303:
                 done = _Done(response.headers["Location"], visit.memory)
             return response

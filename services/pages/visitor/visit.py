@@ -39,7 +39,7 @@ _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
 _CHOICES: Final = ("address", "way", "then")  # their values mean nothing to people
-_UNANSWERED: Final = ("stale_form", "no_cookie", "needs_https", "held_form")
+_NOT_CARRIED_OUT: Final = ("stale_form", "no_cookie", "needs_https", "held_form")
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
@@ -97,7 +97,7 @@ class Visit:
         self.is_form_shown = False
         """Whether the page has the form that was sent. If not, it lists what was typed."""
         self.refusal: Refusal | None = None
-        self.away: set[ServiceName] = set()
+        self.unavailable: set[ServiceName] = set()
         """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
         self._renewals = backends.renewals
@@ -131,8 +131,8 @@ class Visit:
         return self.user is not None and self.user.role is Role.ADMIN
 
     def set_user(self, user: SignedIn | None) -> None:
-        """Make the following calls with the token of this user, or without a token. A token that has ended is not sent,
-        so the products can be seen while it cannot be renewed."""
+        """Make the following calls with the token of this user, or without a token. A token that has expired is not
+        sent, so the products can be seen while it cannot be renewed."""
         self.memory.user = user
         self.request[NOTES].caller_id = user.user_id if user is not None else None
         self._to_users.pop("Authorization", None)
@@ -165,7 +165,7 @@ class Visit:
         """Go on with a new session. The forms get a new token, because somebody else may know the old one."""
         old = self.memory
         self.forget_user()
-        self.memory.guest_cart, self.memory.cart_pieces = old.guest_cart, old.cart_pieces
+        self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
         self.take_tokens(granted)
 
     def forget_user(self) -> None:
@@ -175,16 +175,17 @@ class Visit:
 
     @property
     def has_token(self) -> bool:
-        """Whether the visitor is signed in, with a token that has not ended."""
+        """Whether the visitor is signed in, with a token that has not expired."""
         return self.user is not None and self.user.expires_s > time.time()
 
     @property
-    def token_ends_soon(self) -> bool:
+    def token_expires_soon(self) -> bool:
         return self.user is not None and self.user.expires_s - time.time() < _RENEW_BEFORE_S
 
     async def renew(self, *, is_optional: bool = False) -> bool:
-        """Replace the user's tokens, and return whether there are new ones. If the session has ended, forget the user.
-        With `is_optional`, keep the old tokens if the user service is unavailable or slow. Raises `Refusal`."""
+        """Replace the user's tokens, and return whether there are new ones. If the session is no longer valid, forget
+        the user. With `is_optional`, keep the old tokens if the user service is unavailable or slow. Raises
+        `Refusal`."""
         user = self.user
         if user is None:
             return False
@@ -203,16 +204,16 @@ class Visit:
 
     async def optional(self, service: Service, calls: Awaitable[T]) -> T | None:
         """Return the result of calls to a service. If the service is unavailable or slow, return None, and add it to
-        `away`. Raises any other `Refusal`."""
+        `unavailable`. Raises any other `Refusal`."""
         try:
             async with asyncio.timeout(OPTIONAL_WITHIN_S):
                 return await calls
         except TimeoutError:
-            self.away.add(service.name)
+            self.unavailable.add(service.name)
         except Refusal as refusal:
             if refusal.status < 500:
                 raise
-            self.away.add(service.name)
+            self.unavailable.add(service.name)
         return None
 
     def say(self, message: str, **values: object) -> None:
@@ -286,7 +287,7 @@ class Visit:
     def kept(self, form_id: str, name: str, fresh: str) -> str:
         """Return the hidden field `key` or `seen` of a form. A form that comes back without a response of the service
         keeps both. An earlier copy of it may have taken effect, and with a new key a refund would be paid twice."""
-        is_open = self.refusal is not None and (self.refusal.is_passing or self.refusal.code in _UNANSWERED)
+        is_open = self.refusal is not None and (self.refusal.is_passing or self.refusal.code in _NOT_CARRIED_OUT)
         return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh
 
     @staticmethod
@@ -341,12 +342,12 @@ class Visit:
             raise wrong_field(name, "invalid_amount")
         return amount
 
-    def pieces(self, group: str = "pieces", *, may_be_none: bool = False) -> list[dict[str, Any]]:
+    def quantities(self, group: str = "pieces", *, may_be_none: bool = False) -> list[dict[str, Any]]:
         """Return the fields `group:SKU` that are not 0, as lines for the order service. Raises `Refusal`."""
         counts = {name: self.number(name, 0) for name in self.form if name.startswith(f"{group}:")}
         lines = [{"sku": name.partition(":")[2], "quantity": count} for name, count in counts.items() if count]
         if not lines and not may_be_none:
-            raise Refusal("no_pieces")
+            raise Refusal("no_quantity")
         return lines
 
     def address(self, prefix: str = "") -> dict[str, str]:

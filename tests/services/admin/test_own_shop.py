@@ -133,7 +133,7 @@ def sign_in(owner: Reader, password: str) -> None:
     owner.type({"Code from your app": pyotp.TOTP(owner.page.locator("#secret").inner_text().replace(" ", "")).now()})
     owner.press("Turn it on")
     assert owner.page.locator("#next-steps .button").all_inner_texts() == [
-        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller's details", "Mail", "Legal pages",
+        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller's details", "Email", "Legal pages",
     ]  # fmt: skip
 
 
@@ -163,7 +163,7 @@ def set_up(owner: Reader, products: Path) -> None:
 
     owner.press("Setup")
     owner.type({"Email": OWNER})
-    owner.press("Send a test mail")
+    owner.press("Send a test email")
     for title in ("Terms of sale", "Returns policy", "Privacy policy", "Legal notice"):
         owner.press(title)
         owner.type({"Text": f"Our text: {title}"})

@@ -250,7 +250,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
         "staff-packing": "/staff/packing", "staff-restore": "/staff/restore",
         "staff-slips": f"/staff/packing/slips?order={returning}",
-        "demo": "/demo", "mails": "/demo/mails?to=ada@example.com", "staff-invoices": "/staff/invoices",
+        "demo": "/demo", "mails": "/demo/emails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip
     of_buyer = {"guest-checkout": "/checkout", "guest-order": guests_order}

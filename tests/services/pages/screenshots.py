@@ -1,4 +1,4 @@
-"""`python -m tests.services.pages.pictures`: takes the screenshots of the README and of the docs again.
+"""`python -m tests.services.pages.screenshots`: takes the screenshots of the README and of the docs again.
 
 With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
 """
@@ -71,7 +71,7 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.services.pages.pictures", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.services.pages.screenshots", description=__doc__)
     parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="also take all pages, into this directory")
     parser.add_argument("--locale", default="en-GB", help="of the browser, for --all (default: %(default)s)")
     options = parser.parse_args()

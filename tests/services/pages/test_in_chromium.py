@@ -88,7 +88,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
 
     staff.press("A cup")
     before = int(staff.page.locator("#on-hand").inner_text())
-    staff.type({"Pieces to add": "5", "Reason": "A delivery"})
+    staff.type({"Quantity to add": "5", "Reason": "A delivery"})
     staff.press("Save")
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
@@ -121,7 +121,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
 
     elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # it has no cookie of the guest
     message = elsewhere.page.locator("article", has_text=f"{heading} is paid")
-    block_until(lambda: elsewhere.page.goto("/demo/mails?to=zoe@example.com") and message.count())
+    block_until(lambda: elsewhere.page.goto("/demo/emails?to=zoe@example.com") and message.count())
     assert total in message.inner_text()
     message.locator("a[href*='token=']").first.click()
     elsewhere.sees("main", "Invoice 0")

@@ -83,7 +83,7 @@ async def test_without_users_customers_order_and_staff_ship(
     await customer.submit("order")  # with the saved address
     assert "12 Bell Yard" in customer.text("#ship-to")
     await (await customer.put_into_cart("cup")).open("/checkout")
-    assert NO_ACCOUNTS in customer.text("#users-away")
+    assert NO_ACCOUNTS in customer.text("#users-unavailable")
     await customer.submit("order", ADDRESS)
     await customer.waits_for("Paid €12.50", "#sums")
 
@@ -108,7 +108,7 @@ async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, 
     cable.set(failure)
     await guest.open("/register?next=/account")
     await guest.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
-    assert NO_ORDERS in guest.text("#orders-away")
+    assert NO_ORDERS in guest.text("#orders-unavailable")
     await (await guest.open("/account/settings")).submit("profile", {"name": "Ada L"})
     await staff.open("/staff/customers?email=ada@example.com")
     await staff.open(str(staff.page.select("tbody a")[0]["href"]))

@@ -96,7 +96,7 @@ async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(
     guest = await pages.guest()
     assert "sale" in (await guest.open("/demo")).forms()
     assert (await guest.open("/demo", Host="rebound.example.com:8000")).status == 421
-    assert (await guest.open("/demo/mails", **{"X-Forwarded-For": "192.0.2.1"})).status == 421
+    assert (await guest.open("/demo/emails", **{"X-Forwarded-For": "192.0.2.1"})).status == 421
 
 
 async def test_only_an_extension_brings_test_cards_and_only_to_this_machine(pages: Pages) -> None:

@@ -78,7 +78,7 @@ def line_unheld(case: Case) -> Iterator[Difference]:
     for line in case.order.lines:
         is_ended = case.order.state in ("cancelling", "cancelled")
         if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_ended else 0):
-            yield Difference(case.key, f"only cancelled pieces of {line.sku} written off", line.written_off)
+            yield Difference(case.key, f"only cancelled units of {line.sku} written off", line.written_off)
         if line.unheld > lost[line.sku] + (line.written_off if is_ended else 0):
             yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} unheld", line.unheld)
 
@@ -146,7 +146,7 @@ def return_received(case: Case) -> Iterator[Difference]:
             "closed": came < announced,
         }.get(one.state, not came)
         if not is_right:
-            expected = f"{one.state}: pieces of {dict(announced)}"
+            expected = f"{one.state}: units of {dict(announced)}"
             yield Difference(case.part("return", one.number), expected, dict(came))
 
 

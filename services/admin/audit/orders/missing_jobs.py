@@ -1,6 +1,6 @@
 """Checks that no work is forgotten. If something has to continue by itself, there must be a durable job for it.
 
-The job may also be parked: workers have given it up, and staff know about it. A job that a worker is running now
+The job may also be a dead letter: workers have given it up, and staff know about it. A job that a worker is running now
 still has its record.
 """
 
@@ -31,7 +31,7 @@ _decode_job = msgspec.json.Decoder(kvstore.Job).decode
 _decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
 
 PARKED_REASON: Final = declare(
-    "parked_reason", "Each parked job has a reason from the documented list, and none has the reason `internal`."
+    "parked_reason", "Each dead letter has a reason from the documented list, and none has the reason `internal`."
 )
 FORGOTTEN_RECONCILIATION: Final = declare(
     "forgotten_reconciliation", "Workers compare payments with the provider in regular rounds. Each round has its job."

@@ -12,14 +12,14 @@ from services.orders.records.orders import EventRecord, Order, OrderLine, Paymen
 
 
 class DurableJobs(Struct, frozen=True):
-    """The names of all durable jobs, as `kind/subject`: those that are due, and those that are parked. There is about
+    """The names of all durable jobs, as `kind/subject`: those that are due, and the dead letters. There is about
     one for each unpaid order and each unfinished payment or refund, with some 100 bytes."""
 
     due: frozenset[str]
     parked: frozenset[str]
 
     def has(self, kind: str, subject: str) -> bool:
-        """Return whether there is such a job, due or parked."""
+        """Return whether there is such a job, due or as a dead letter."""
         name = f"{kind}/{subject}"
         return name in self.due or name in self.parked
 

@@ -54,7 +54,7 @@ def refund_goods(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, f"at most {paid} refunded for shipping", shipping)
     for line in order.lines:
         if not 0 <= line.uncharged <= min(cancelled_worth(line), order.total - order.captured):
-            yield Difference(case.key, f"only cancelled pieces of {line.sku} uncharged", line.uncharged)
+            yield Difference(case.key, f"only cancelled units of {line.sku} uncharged", line.uncharged)
 
 
 @ORDER_CHECKS("refunded_shipped")
@@ -105,5 +105,5 @@ def refunded_missed(case: Case) -> Iterator[Difference]:
             if given < case.order.captured and not refund.return_number:
                 for line in refund.lines:
                     if line.quantity and not line.is_cancelled and missed[line.sku]:
-                        expected = f"no piece of {line.sku}, of which {missed[line.sku]} did not arrive"
+                        expected = f"no unit of {line.sku}, of which {missed[line.sku]} did not arrive"
                         yield Difference(case.part("refund", number), expected, line.quantity)

@@ -22,12 +22,12 @@ from services.contracts.states import ENDED_EARLY
 from services.orders.checkout.carts import Cart, decode_cart
 from services.orders.records.orders import decode_order
 
-ANSWERS: Final = b"orders/idem/"
+RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
-ANSWER: Final = declare(
+RESPONSE: Final = declare(
     "answered_order",
-    "If a stored answer names an order, payment, refund, shipment or return, that one exists. An order that was placed"
-    " belongs to the user who placed it.",
+    "If a stored response names an order, payment, refund, shipment or return, that one exists. An order that was"
+    " placed belongs to the user who placed it.",
 )
 _PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|refund|shipment|return)s/(\d+))?")
 
@@ -45,7 +45,7 @@ _decode_response = msgspec.json.Decoder(_Response).decode
 async def check_responses(view: View) -> int:
     """Check all stored responses. Returns how many there are."""
     responses = 0
-    async for batch in batched(view.scan(ANSWERS), READS_AT_ONCE):
+    async for batch in batched(view.scan(RESPONSES), READS_AT_ONCE):
         named: dict[bytes, tuple[bytes, bool]] = {}
         for record in batch:
             response = view.decode(_decode_response, record)
@@ -59,12 +59,14 @@ async def check_responses(view: View) -> int:
         found = await view.get([key for key, _ in named.values()])
         for (name, (key, is_order)), there in zip(named.items(), found, strict=True):
             if there is None:
-                view.findings.add(ANSWER, name, key.decode(), "no such record")
+                view.findings.add(RESPONSE, name, key.decode(), "no such record")
             elif is_order:
-                caller = name[len(ANSWERS) :].partition(b" ")[0].decode()
+                caller = name[len(RESPONSES) :].partition(b" ")[0].decode()
                 placed = view.decode(decode_order, there)
                 if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
-                    view.findings.add(ANSWER, name, f"an order of user {caller}", f"an order of user {placed.user_id}")
+                    view.findings.add(
+                        RESPONSE, name, f"an order of user {caller}", f"an order of user {placed.user_id}"
+                    )
     return responses
 
 
