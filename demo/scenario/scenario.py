@@ -169,7 +169,9 @@ class _Scenario:
         if all(keys):
             with report.step("give each program an access key") as step:
                 for one, names in programs.items():
-                    await _run("access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN))
+                    await _run(
+                        "services", "access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN)
+                    )
                 step.detail = "each can only use the records of its own service"
         with report.step("wait for the services"):
             await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
@@ -188,7 +190,7 @@ class _Scenario:
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
             await _run(
-                "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
+                "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
                 KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
             )  # fmt: skip
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)

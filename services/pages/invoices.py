@@ -28,7 +28,7 @@ _DOCUMENT: Final = rf"/orders/{ID}/documents/{{number:[1-9][0-9]{{0,15}}}}"
 
 async def show_document(visit: Visit) -> View:
     document = await visit.orders.get(order_path(visit, f"/documents/{visit.part('number')}"), DocumentBody)
-    return View("document.html", document=document)
+    return View("invoice.html", document=document)
 
 
 async def find_document(visit: Visit) -> web.Response:

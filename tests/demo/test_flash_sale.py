@@ -41,7 +41,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
     [
         ({1: 7, 2: 7}, 0, 4, 0, ""),
         ({1: 7, 2: 7, 3: 8}, -2, 6, 2, "the stock went from 4 to -2"),
-        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 pieces"),
+        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 units"),
         ({1: 7, 2: 7, 3: 7}, 0, 6, 2, "no buyer was told of"),
         ({1: 7}, 0, 2, 0, "are missing"),
     ],
@@ -52,7 +52,7 @@ def test_the_result_comes_from_the_orders(
     """`orders` has the user of each order. User 7 is a buyer, who was told of the orders 1 and 2."""
     rest: dict[str, Any] = {"state": "confirmed", "captured": 1, "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}]}
     bodies = [{"id": order, "user_id": user, **rest} for order, user in orders.items()]
-    sale = checked(Sale("a", pieces=4, left=left), bodies, {1: 2, 2: 2}, {7})
+    sale = checked(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})
     assert (sale.state, sale.sold, sale.oversold) == ("failed" if failure else "done", sold, oversold)
     assert failure in sale.failure
 

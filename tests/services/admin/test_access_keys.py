@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from demo.command import seed
 from services.admin.access_keys import give_access
-from services.admin.command import access, audit, seed
+from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES, FIRST, OF_USERS
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key

@@ -114,7 +114,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
         block_until(
             lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in messages.mails)
         )
-        assert "A test mail from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
+        assert "A test email from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
         assert list(faults_in(window(browser, url), seen)) == []
 
 

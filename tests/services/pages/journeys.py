@@ -1,4 +1,4 @@
-"""The ways that people take through the pages. The tests in Chromium and `pictures.py` share them."""
+"""The ways that people take through the pages. The tests in Chromium and `screenshots.py` share them."""
 
 from __future__ import annotations
 
@@ -103,24 +103,24 @@ def sign_in(staff: Person, shop: Running) -> None:
     expect(staff.page.get_by_role("heading", level=1)).to_have_text("Overview")
 
 
-def find(customer: Person, words: str, pieces: int) -> None:
+def find(customer: Person, words: str, quantity: int) -> None:
     """Search for a product, and put the first one that is in stock into the cart."""
     customer.page.goto("/")
     customer.type({"Search products": words})
     customer.press("Search")
-    _take_first(customer, pieces)
+    _take_first(customer, quantity)
 
 
-def _add(customer: Person, words: str, pieces: int) -> None:
+def _add(customer: Person, words: str, quantity: int) -> None:
     """Do as `find` does, but without the first page of the shop. Its images cost the browser much time."""
     customer.page.goto(f"/?q={words}")
-    _take_first(customer, pieces)
+    _take_first(customer, quantity)
 
 
-def _take_first(customer: Person, pieces: int) -> None:
+def _take_first(customer: Person, quantity: int) -> None:
     name = customer.page.locator(".products li", has_not_text="Sold out").locator(".name").first.inner_text()
     customer.press(re.compile(rf"^\s*{re.escape(name)}"))
-    customer.type({"Quantity": str(pieces)})
+    customer.type({"Quantity": str(quantity)})
     customer.press("Add to cart")
 
 
@@ -172,7 +172,7 @@ def ship(staff: Person) -> None:
 def return_one_unit(customer: Person) -> None:
     customer.sees("#goods", "delivered")
     form = customer.unfold("Return goods")
-    customer.type({form.locator(".pieces span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
+    customer.type({form.locator(".quantity span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
     customer.press("Request the return")
 
 

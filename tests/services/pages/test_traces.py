@@ -187,7 +187,8 @@ def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.Mon
 PROGRAM = """
 import os, sys, kvstore
 import services.orders.app, services.orders.worker, services.pages.app, services.users.app
-from services.shared.http import app, logs, tracing
+from services.shared.serving import app
+from services.shared.telemetry import logs, tracing
 
 logs.configure_logs("orders")
 tracing.trace_store(store := kvstore.connect("127.0.0.1:1"))

@@ -33,7 +33,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("capture")
     await staff.waits_for("have to be packed and shipped")
     await staff.submit("cancel-lines", {"reason": "broken"}, 422)
-    assert "Choose at least one piece" in staff.text("[role=alert]")
+    assert "Choose at least one unit" in staff.text("[role=alert]")
     assert staff.page.select("details[open] #cancel-lines")
     await staff.submit("cancel-lines", {"pieces:pot": 1})
 

@@ -64,7 +64,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
 
     older = staff.fields("save", {"description": "Mine"})
     await staff.submit("save", {"then": f"remove-image:{first}", "is_active": None})
-    assert len(staff.page.select("#pictures img")) == 1
+    assert len(staff.page.select("#images img")) == 1
     assert (await staff.request("POST", staff.url, data=older)).status == 412
     assert staff.fields("save")["description"] == "Mine"
     assert (await guest.open("/products/a-vase")).status == 404

@@ -74,7 +74,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await newest(shop))["failure"] == failure
         ((_, message),) = server.mails
-        assert message["Subject"] == "A test mail from Tea"
+        assert message["Subject"] == "A test email from Tea"
         assert '<img src="http://127.0.0.1:8000/logo?v=' in message.get_body(("html",)).get_content()
         await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
         assert ">Tea</p>" in (await shop.outbox.next(RESET)).html
