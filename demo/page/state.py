@@ -1,4 +1,4 @@
-"""What the page `/demo` shows: the nodes, a flash sale, and why a button has done nothing."""
+"""The state that the page `/demo` shows: nodes, a flash sale, and the refusals of its buttons."""
 
 from __future__ import annotations
 

@@ -190,8 +190,8 @@ class _Scenario:
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
             await _run(
-                "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
-                KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
+                "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin",
+                "--replace", KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
             )  # fmt: skip
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
         customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)

@@ -1,4 +1,4 @@
-"""What an outside module can add to the pages: `python -m services pages --extension module:function`."""
+"""Lets an outside module add pages: `python -m services pages --extension module:function`."""
 
 from __future__ import annotations
 
