@@ -1,6 +1,11 @@
 """The adapter of the sandbox (`demo/sandbox`), over HTTP. Use it as an example for other adapters.
 
-| answer to a request | meaning |
+    python -m services orders --provider demo.sandbox.adapter:open_sandbox
+
+The shop and the sandbox share two secrets: SANDBOX_PSP_API_KEY and SANDBOX_PSP_WEBHOOK_SECRETS, which may be several
+with spaces in between. `services/shared/private_files.py` says where they come from.
+
+| response to a request | meaning |
 |---|---|
 | 2xx with a valid body | a result |
 | 4xx with the provider's own error body | `ProviderRefused`: no effect. 401, 403 and 429 are retryable |
@@ -13,8 +18,10 @@ POST.)
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -22,6 +29,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from demo.sandbox import SANDBOX_URL
 from services.contracts.orders import HoldReason, PaymentFlow
 from services.orders.providers.provider import (
     LIST_MAX,
@@ -51,7 +59,7 @@ from services.orders.providers.provider import (
     payment_key,
 )
 from services.shared.events import signatures
-from services.shared.private_files import Renewed, newest
+from services.shared.private_files import Renewed, newest, renewed_secret
 from services.shared.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
@@ -214,7 +222,7 @@ class SandboxProvider:
         if status == 404 and _error(raw) is not None:
             return None
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider answered the look-up with {status}")
+            raise ProviderUnknown("lookup_failed", f"the provider responded to the look-up with {status}")
         operation = _decode(raw, _Operation)
         if operation.http_status >= 400:
             return None
@@ -260,13 +268,13 @@ class SandboxProvider:
         error = _error(raw)
         if 400 <= status < 500 and status != _STATUS_UNCLEAR and error is not None:
             raise ProviderRefused(error.code, error.message, is_retryable=status in _STATUS_RETRYABLE)
-        raise ProviderUnknown("provider_failed", f"the provider answered with {status}")
+        raise ProviderUnknown("provider_failed", f"the provider responded with {status}")
 
     async def _list(self, path: str, after: str, kind: type[T]) -> T:
         parameters = {"limit": str(LIST_MAX), "starting_after": after}
         status, raw = await self._send("GET", path, None, parameters=parameters)
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider answered the list with {status}")
+            raise ProviderUnknown("lookup_failed", f"the provider responded to the list with {status}")
         return _decode(raw, kind)
 
     async def _send(
@@ -297,7 +305,7 @@ class SandboxProvider:
             ) as response:
                 return response.status, await _read(response)
         except TimeoutError:
-            raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
+            raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
 
@@ -308,7 +316,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         parts.append(part)
         size += len(part)
         if size > RESPONSE_BYTES_MAX:
-            raise ProviderUnknown("answer_too_large", f"the answer has more than {RESPONSE_BYTES_MAX} bytes")
+            raise ProviderUnknown("answer_too_large", f"the response has more than {RESPONSE_BYTES_MAX} bytes")
     return b"".join(parts)
 
 
@@ -356,7 +364,7 @@ def _result(operation: _Operation) -> Result:
     if charge is None and operation.kind == "void":  # the payment has not arrived
         return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):
-        raise ProviderUnknown("answer_invalid", f"the answer to {operation.kind} has no charge, or no refund")
+        raise ProviderUnknown("answer_invalid", f"the response to {operation.kind} has no charge, or no refund")
     if refund is not None:
         return _refunded(charge, refund)
     if operation.kind == "authorise":
@@ -395,3 +403,27 @@ def _decline_code(code: str) -> DeclineCode:
         return DeclineCode(code)
     except ValueError:
         return DeclineCode.OTHER
+
+
+class SandboxSecrets(NamedTuple):
+    """Each function returns what the secret is now."""
+
+    api_key: Callable[[], str]
+    webhook_secrets: Callable[[], list[str]]
+
+
+def sandbox_secrets() -> SandboxSecrets:
+    """Return the secrets that the shop and the sandbox share. Raises `kvstore.StartupError`."""
+    return SandboxSecrets(
+        renewed_secret("SANDBOX_PSP_API_KEY", str), signatures.configured_secrets("SANDBOX_PSP_WEBHOOK_SECRETS")
+    )
+
+
+def open_sandbox(session: aiohttp.ClientSession, url: str = "", method: Method = CARD) -> SandboxProvider:
+    """Return the adapter of the sandbox at `url`, or at SANDBOX_PSP_URL. Raises `kvstore.StartupError`."""
+    url = url or os.environ.get("SANDBOX_PSP_URL") or SANDBOX_URL
+    return SandboxProvider(session, url, *sandbox_secrets(), method=method)
+
+
+open_sandbox_page: Final = partial(open_sandbox, method=PAGE)
+open_sandbox_qr: Final = partial(open_sandbox, method=QR_CODE)

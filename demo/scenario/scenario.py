@@ -34,6 +34,7 @@ from rich.markup import escape
 
 import kvstore
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.sandbox import PROVIDERS
 from demo.scenario.guest_sale import invoice_of, sell_to_guest
 from demo.scenario.order_life import OrderLife, post, stock_of
 from demo.scenario.report import Report, Step
@@ -168,7 +169,9 @@ class _Scenario:
         if all(keys):
             with report.step("give each program an access key") as step:
                 for one, names in programs.items():
-                    await _run("access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN))
+                    await _run(
+                        "services", "access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN)
+                    )
                 step.detail = "each can only use the records of its own service"
         with report.step("wait for the services"):
             await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
@@ -187,8 +190,8 @@ class _Scenario:
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
             await _run(
-                "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
-                KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
+                "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin",
+                "--replace", KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
             )  # fmt: skip
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
         customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)
@@ -215,11 +218,11 @@ class _Scenario:
 
         await self._lose_the_leader(customer, first)
 
-        with report.step("send the first request again") as step:
+        with report.step("retry the first request") as step:
             again = await customer.do("/v1/orders", key=key, body=two_cups)
             if not again.is_replayed or again.body != first:
-                raise DemoFailed("a request with the same Idempotency-Key got another answer")
-            step.detail = "same Idempotency-Key: the same answer, and no second order"
+                raise DemoFailed("a request with the same Idempotency-Key got another response")
+            step.detail = "same Idempotency-Key: the same response, and no second order"
         with report.step("check the stock") as step:
             now = await stock_of(staff, SKU)
             if now != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
@@ -228,9 +231,9 @@ class _Scenario:
         await OrderLife(report, customer, staff, SKU, PRICE).run()
         if pages_url:
             with report.step("load test products") as step:
-                await _run("seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
+                await _run("demo", "seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
                 await _draw_cup(self._session, orders_url, await staff.token())
-                step.detail = f"{_PRODUCTS} products with pictures"
+                step.detail = f"{_PRODUCTS} products with images"
             await self._sell_to_guest(orders, pages_url)
         with report.step("audit both services") as step:
             step.detail = await _audit(psp_url, self._urls("audit", "audit"))
@@ -248,9 +251,9 @@ class _Scenario:
             await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
             with report.step("write the invoice") as step:
                 step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
-        report.say("  [dim]the guest's link to the order and its invoice, and the mails:[/]")
+        report.say("  [dim]the guest's link to the order and its invoice, and the emails:[/]")
         report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
-        report.plain(f"  {pages_url}/demo/mails")
+        report.plain(f"  {pages_url}/demo/emails")
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
         report, statistics = self._report, self._report.statistics
@@ -302,7 +305,7 @@ class _Scenario:
                     if response.status != 200:
                         raise DemoFailed(f"{url} says: {(await response.json())['detail']}")
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise DemoFailed(f"{url} does not answer: {error or type(error).__name__}") from None
+                raise DemoFailed(f"{url} does not respond: {error or type(error).__name__}") from None
 
     def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
         statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
@@ -379,18 +382,19 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
         async with session.post(url, data=image_for("A cup"), headers=headers, raise_for_status=True):
             pass
     except aiohttp.ClientError as error:
-        raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None
+        raise DemoFailed(f"the image of {SKU} was not stored: {error}") from None
 
 
 async def _audit(psp_url: str, stores: dict[str, str]) -> str:
     """Run the auditor, and return a summary. Raises `DemoFailed` if it finds a violation."""
-    return (await _run("audit", "--psp-url", psp_url, **stores)).decode().splitlines()[-1].removesuffix(".")
+    output = await _run("services", "audit", "--provider", PROVIDERS[0], SANDBOX_PSP_URL=psp_url, **stores)
+    return output.decode().splitlines()[-1].removesuffix(".")
 
 
-async def _run(command: str, *arguments: str, **variables: str) -> bytes:
-    """Run another command of `python -m services`, and return its output. Raises `DemoFailed`."""
+async def _run(package: str, command: str, *arguments: str, **variables: str) -> bytes:
+    """Run `python -m PACKAGE COMMAND`, and return its output. Raises `DemoFailed`."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services", command, *arguments,
+        sys.executable, "-m", package, command, *arguments,
         env=os.environ | variables,  # not in the command line, because they may hold secrets
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -402,7 +406,7 @@ async def _run(command: str, *arguments: str, **variables: str) -> bytes:
         raise
     if process.returncode:
         said = (out or err).decode()[:2000]
-        raise DemoFailed(f"`python -m services {command}` returned {process.returncode}: {said}")
+        raise DemoFailed(f"`python -m {package} {command}` returned {process.returncode}: {said}")
     return out
 
 

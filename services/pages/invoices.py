@@ -28,7 +28,7 @@ _DOCUMENT: Final = rf"/orders/{ID}/documents/{{number:[1-9][0-9]{{0,15}}}}"
 
 async def show_document(visit: Visit) -> View:
     document = await visit.orders.get(order_path(visit, f"/documents/{visit.part('number')}"), DocumentBody)
-    return View("document.html", document=document)
+    return View("invoice.html", document=document)
 
 
 async def find_document(visit: Visit) -> web.Response:
@@ -86,7 +86,7 @@ async def save_settings(visit: Visit) -> None:
 
 
 async def export(visit: Visit) -> web.Response:
-    """Answer with the file of whole days. They are days in the time zone of the documents' dates."""
+    """Respond with the file of whole days. They are days in the time zone of the documents' dates."""
     first, last = _day(visit, "issued_from"), _day(visit, "issued_to")
     settings, _ = await _settings(visit)
     zone = ZoneInfo(settings.time_zone if settings else "UTC")

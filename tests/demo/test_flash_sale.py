@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 import kvstore
-from demo.page.controls import ControlRefused, Controls, Sale
-from demo.page.demo_controls import DemoControls
+from demo.page.controls import DemoControls
 from demo.page.local_cluster import DevCluster, DevNode
+from demo.page.state import ControlRefused, Sale
 from demo.scenario.flash_sale import FlashSale, SaleOptions, checked
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
@@ -30,7 +30,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
 
         assert (sale.state, sale.failure) == ("done", "")
         assert (sale.sold, sale.paid, sale.left, sale.oversold) == (12, 12, 0, 0)
-        assert 0 < sale.turned_away < sale.buyers
+        assert 0 < sale.refused < sale.buyers
         assert (told[0].state, told[-1], sale.stock[-1][1]) == ("preparing", sale, 0)
         assert await shop.on_hand(sale.sku) == await shop.reserved(sale.sku) == 0
         assert (await (await shop.orders.get("/v1/products")).json())["data"] == []
@@ -41,7 +41,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
     [
         ({1: 7, 2: 7}, 0, 4, 0, ""),
         ({1: 7, 2: 7, 3: 8}, -2, 6, 2, "the stock went from 4 to -2"),
-        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 pieces"),
+        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 units"),
         ({1: 7, 2: 7, 3: 7}, 0, 6, 2, "no buyer was told of"),
         ({1: 7}, 0, 2, 0, "are missing"),
     ],
@@ -52,12 +52,12 @@ def test_the_result_comes_from_the_orders(
     """`orders` has the user of each order. User 7 is a buyer, who was told of the orders 1 and 2."""
     rest: dict[str, Any] = {"state": "confirmed", "captured": 1, "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}]}
     bodies = [{"id": order, "user_id": user, **rest} for order, user in orders.items()]
-    sale = checked(Sale("a", pieces=4, left=left), bodies, {1: 2, 2: 2}, {7})
+    sale = checked(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})
     assert (sale.state, sale.sold, sale.oversold) == ("failed" if failure else "done", sold, oversold)
     assert failure in sale.failure
 
 
-async def code_of(controls: Controls, name: str) -> str:
+async def code_of(controls: DemoControls, name: str) -> str:
     try:
         await controls.kill(name)
     except ControlRefused as refused:

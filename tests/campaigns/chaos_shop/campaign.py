@@ -63,9 +63,10 @@ from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import TAKEN, EmailServer
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
+    SANDBOX_BOOKS,
     Shop,
     nodes_of,
-    sandbox_options,
+    sandbox_variables,
 )
 
 # After many failures a job pauses for five minutes, and further jobs follow.
@@ -466,9 +467,10 @@ class ShopChaos(Campaign[Options]):
         try:
             code, out, err = await run_command(
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
-                "--users-endpoints", shop.clusters[Service.USERS].endpoints, *sandbox_options(shop.url("psp")),
+                "--users-endpoints", shop.clusters[Service.USERS].endpoints, SANDBOX_BOOKS,
                 "--provider", stripe_adapter.NAME,
-                main="services", environment=_finding(stripe), within_s=AUDIT_WITHIN_S,
+                main="services", within_s=AUDIT_WITHIN_S,
+                environment={**_finding(stripe), **sandbox_variables(shop.url("psp"))},
             )  # fmt: skip
         except TimeoutError:
             raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None
