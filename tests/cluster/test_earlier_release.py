@@ -22,7 +22,15 @@ from kvstore.protocol import versions
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, free_ports, run_command, until
 from tests.support.rig.process import Process, python
-from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, command, sandbox_options
+from tests.support.rig.shop import (
+    SANDBOX_BOOKS,
+    SandboxProcess,
+    ServiceProcess,
+    Shop,
+    WorkerProcess,
+    command,
+    sandbox_variables,
+)
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 
@@ -156,14 +164,14 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         "--shoppers=4", "--accounts=3", "--hot-products=3", "--json",
     ]  # fmt: skip
 
-    def shop_of(checkout: Path | None, *providers: str) -> Shop:
-        shop, unlimited = Shop({}, directory=checkout), "--customer-kib-per-day=0"
-        of_orders = (*providers, f"--users-url={users_url}", "--declined-cards=0", unlimited)
+    def shop_of(checkout: Path | None, variables: dict[str, str]) -> Shop:
+        shop, unlimited = Shop({}, variables, checkout), "--customer-kib-per-day=0"
+        of_orders = (f"--users-url={users_url}", "--declined-cards=0", unlimited)
         shop.add(
             "users", ServiceProcess("users", store, path, f"--orders-url={orders_url}", unlimited, port=users_port)
         )
         shop.add("orders", ServiceProcess("orders", store, path, *of_orders, port=orders_port))
-        shop.add("worker", WorkerProcess(store, path, *providers))
+        shop.add("worker", WorkerProcess(store, path))
         return shop
 
     async def records_of(kv: kvstore.Client) -> dict[bytes, bytes]:
@@ -171,7 +179,7 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
 
     await write(cluster, "a")
     async with SandboxProcess(path, orders_port=orders_port) as provider:
-        async with old_follower(cluster), shop_of(Path(CHECKOUT), f"--psp-url={provider.url}") as shop:
+        async with old_follower(cluster), shop_of(Path(CHECKOUT), {"SANDBOX_PSP_URL": provider.url}) as shop:
             with Process(path / "shoppers.log", python("services", *shoppers), directory=Path(CHECKOUT)) as old:
                 assert await asyncio.to_thread(old.reap, 2 * PATIENCE_S) == 0
             assert json.loads(old.log())["orders_placed"] > 0
@@ -181,12 +189,17 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         async with cluster, cluster.client() as kv:
             async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as backup:
                 assert await records_of(backup) == await records_of(kv)
-            async with shop_of(None, *sandbox_options(provider.url)) as shop:
-                code, output = await command(*shoppers, "--seed=2")
+            async with shop_of(None, sandbox_variables(provider.url)) as shop:
+                code, output = await command(*shoppers, "--seed=2", main="demo")
                 assert code == 0, output
                 assert json.loads(output)["orders_placed"] > 0
                 code, output = await command(
-                    "audit", "--endpoints", store, "--declined-cards=0", *sandbox_options(provider.url)
+                    "audit",
+                    "--endpoints",
+                    store,
+                    "--declined-cards=0",
+                    SANDBOX_BOOKS,
+                    **sandbox_variables(provider.url),
                 )
                 assert code == 0, output
                 assert (shop.fallen(), shop.outcries()) == ([], [])
