@@ -954,7 +954,7 @@ class RevokedList(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
     """The response to RunCommands: for each block, the replies of its commands, one after the other. If a block
-    did not run, its response is one of those in `kvstore/redis/protocol/answers.py`."""
+    did not run, its response is one of those in `kvstore/redis/answers.py`."""
 
     revision: int
     answers: tuple[bytes, ...]

@@ -18,7 +18,7 @@ import kvstore
 from kvstore import work
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
-from kvstore.redis.protocol import answers
+from kvstore.redis import answers
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work

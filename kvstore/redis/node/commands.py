@@ -23,6 +23,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments import registry
 from kvstore.redis.arguments.registry import SHORT_ARGS_MAX, counted
 from kvstore.redis.internal import effects, listings, uploads
@@ -30,7 +31,6 @@ from kvstore.redis.node import counts
 from kvstore.redis.node.changes import read_changes
 from kvstore.redis.node.rights import reach_of
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.protocol.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all

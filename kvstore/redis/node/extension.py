@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from kvstore.protocol.codec import ClockStamp
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import EFFECTS, Block, RunCommands
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees, grows
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.redis.node.rights import could_forge, reach_of
-from kvstore.redis.protocol import answers
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.redis.touched import written_records
 from kvstore.state.access.rights import Rights

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import work
 from kvstore.protocol import model
-from kvstore.redis.protocol import answers
+from kvstore.redis import answers
 from kvstore.redis.storage.view import STEP_US
 from tests.kvstore.redis.test_state import Node, block
 

@@ -11,11 +11,11 @@ from msgspec import Raw, msgpack
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, EFFECTS, INT64_MAX, Block, Put, RunCommands, SetAccess
+from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.node.commands import NO_PERMISSION
-from kvstore.redis.protocol import answers
 from kvstore.server.assembly import open_machine
 from kvstore.server.writes.quota import Quota
 from kvstore.state import mvcc

@@ -9,8 +9,8 @@ import pytest
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS
-from kvstore.redis.protocol import answers
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import SILENCE_MS

@@ -10,8 +10,8 @@ from msgspec import Raw
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import Block, RunCommands
 from kvstore.raft.clocks import Bounds, Clocks
+from kvstore.redis import answers
 from kvstore.redis.node.clock import RedisClock
-from kvstore.redis.protocol import answers
 from kvstore.redis.storage.database import REDIS_ROOT, decode_record
 from kvstore.state.machine import DATA
 from tests.kvstore.state.node import StateNode

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import AT, Block, RunCommands
+from kvstore.redis import answers
 from kvstore.redis.arguments.patterns import literal_start
 from kvstore.redis.arguments.scans import COUNT_MAX, NAME
 from kvstore.redis.gateway.cluster.store import TIMEOUT_S, Store, refusal
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 

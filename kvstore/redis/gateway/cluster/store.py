@@ -34,9 +34,9 @@ from kvstore.client.client import Client
 from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import UPLOADED
 from kvstore.redis.internal import uploads
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.protocol.reply import error
 from kvstore.redis.touched import written_records

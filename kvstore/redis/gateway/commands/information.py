@@ -5,6 +5,7 @@ from __future__ import annotations
 import hiredis
 
 from kvstore.protocol.model import Block
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.matching import check_patterns, fitting
 from kvstore.redis.gateway.cluster.store import NO_REVISION, NOAUTH, Counts
@@ -13,7 +14,6 @@ from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, h
 from kvstore.redis.gateway.connections.rights import Right
 from kvstore.redis.gateway.connections.statistics import Calls
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.shares import ADMINS

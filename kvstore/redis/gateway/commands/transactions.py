@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.protocol.model import Block, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.store import NO_REVISION, refusal
@@ -20,7 +21,6 @@ from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import keys_of
 from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import NO_LIST, error
 

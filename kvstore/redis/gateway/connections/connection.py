@@ -35,6 +35,7 @@ from msgspec import Struct
 from kvstore.protocol.addresses import is_loopback
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS, helpful
 from kvstore.redis.commands.keys import database_number
 from kvstore.redis.gateway.cluster.pages import Pages, has_pages
@@ -63,7 +64,6 @@ from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import keys_of
 from kvstore.redis.gateway.scripts.texts import RUN_LUA
 from kvstore.redis.internal.uploads import TOO_LARGE
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import encode, error
 from kvstore.redis.run import find_public

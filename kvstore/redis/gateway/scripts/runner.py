@@ -41,6 +41,7 @@ from msgspec import msgpack
 from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import EFFECTS, Block, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import Cursors
 from kvstore.redis.gateway.cluster.pages import Snapshot
@@ -52,7 +53,6 @@ from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.gateway.scripts.runs import Check, Checked, Done, Failed, More, Outcome, Question, Run, Task
 from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, Sandboxes
 from kvstore.redis.internal import effects
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import error
 from kvstore.shares import TimeShares

@@ -17,6 +17,7 @@ from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
 from kvstore.protocol.model import AT, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
@@ -30,7 +31,6 @@ from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.listings import LISTING, Listings
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import DAMAGED, CommandError, RequestRefused, wrong_count
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error

@@ -12,11 +12,11 @@ import pytest
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, RunCommands, SetAccess, WatchedKey
+from kvstore.redis import answers
 from kvstore.redis.arguments.registry import ADDS_NOTHING
 from kvstore.redis.gateway.cluster import pages
 from kvstore.redis.internal import uploads
 from kvstore.redis.node import commands
-from kvstore.redis.protocol import answers
 from kvstore.state.access.keys import NODE
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.server.writes.test_quota import Setup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.protocol.model import ANYBODY, Add, Put, RunCommands, SetAccess
-from kvstore.redis.protocol import answers
+from kvstore.redis import answers
 from kvstore.state.access.keys import NODE
 from tests.kvstore.redis.test_state import ROOT, Node, block, revision_of
 from tests.kvstore.state.model import Call

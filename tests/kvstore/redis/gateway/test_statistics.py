@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import ANYBODY, Block, Delete, Put, SetAccess
+from kvstore.redis import answers
 from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.connections.statistics import Statistics
-from kvstore.redis.protocol import answers
 from kvstore.redis.storage.database import decode_record
 from kvstore.state.access.keys import NODE
 from kvstore.state.mvcc import Records

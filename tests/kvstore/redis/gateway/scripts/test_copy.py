@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
+from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
-from kvstore.redis.protocol import answers
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
+from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.runs import Done
-from kvstore.redis.protocol import answers
 from kvstore.state.access.keys import NODE
 from kvstore.work import TooMuchWork
 from tests.kvstore.redis.gateway.scripts.test_copy import Sandbox, numbers, script

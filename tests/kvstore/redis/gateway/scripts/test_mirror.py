@@ -10,11 +10,11 @@ import pytest
 
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import EFFECTS, Block, Compact, Put, RaiseVersion, Range, RunCommands
+from kvstore.redis import answers
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
-from kvstore.redis.protocol import answers
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import error
 from kvstore.redis.storage import counts

@@ -13,8 +13,8 @@ import pytest
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
+from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.texts import Texts
-from kvstore.redis.protocol import answers
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
 from tests.support.fakes.gateway import OwnGateway
