@@ -17,24 +17,24 @@ from tests.support.imports import ROOT, imported, imports, modules, name_of, sou
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
 LOWEST = {"protocol", "shares", "work"}
-OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
-OUTSIDE |= {"system.backoff", "system.meters"}
-OUTSIDE |= {"system.certificates", "system.tls", "system.trust", "system.x509"}
+OUTSIDE = {f"system.{name}" for name in ("env", "rate_limited_log", "shortage", "tls.transport")}
+OUTSIDE |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters")}
+CERTIFICATES = {f"system.tls.{name}" for name in ("certificates", "trust", "x509")}
 KVSTORE = {
     "protocol": set(),
     "shares": set(),
     "work": set(),
     "system": {"protocol"},
-    "redis": {"protocol", "work"},
-    "state": LOWEST | {"system.checkpoint", "system.compactor", "system.disk", "system.shortage", "redis"},
+    "state": LOWEST | {"system.checkpoint", "system.compactor", "system.files.disk", "system.shortage"},
     "raft": LOWEST | OUTSIDE,
-    "server": LOWEST | OUTSIDE | {"system.pauses", "state", "raft", "redis"},
-    "client": LOWEST | {"system"},
-    "gateway": LOWEST | {"system", "redis", "client"},
+    "backup": {"protocol", "system", "state"},
+    "client": {"protocol", "system", "backup"},
+    "redis": LOWEST | {"system", "state", "raft.clocks", "client"},
     "console": {"protocol", "system", "client"},
-    "embedded": LOWEST | {"system", "state", "raft", "server", "client"},
-    "cli": LOWEST | {"system", "state", "raft", "server", "client", "embedded", "gateway", "console", "redis", ""},
-    "": LOWEST | {"client", "embedded", "system.certificates", "system.https"},
+    "server": LOWEST | OUTSIDE | CERTIFICATES | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
+    "embedded": {"protocol", "system", "raft", "server", "client"},
+    "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
+    "": {"protocol", "client", "embedded", "system.tls.certificates", "system.tls.https"},
 }
 BASE = {"shared", "contracts"}
 SERVICES = {
@@ -85,7 +85,7 @@ def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, s
     assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
     for name, path in known.items():
         package = name.split(".")[1] if "." in name else ""
-        for module in imported(path, known, with_types=root == "services"):
+        for module in imported(path, known, with_types=True):
             target = module.removeprefix(root).removeprefix(".")
             allowed = {target, target.split(".")[0]} & (layers.get(package, set()) | {package})
             assert allowed, f"{name_of(path)} imports {module}, which is not below {package or root}"

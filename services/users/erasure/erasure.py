@@ -94,7 +94,7 @@ _BATCH: Final = 100
 Check = Callable[[kvstore.Transaction], Awaitable[None]]
 
 
-class EmailedExport(Struct, frozen=True):
+class MailedExport(Struct, frozen=True):
     purpose: str
     email: str
     created_at: Timestamp
@@ -127,7 +127,7 @@ class ExportBody(Struct, frozen=True):
     sessions: list[SessionExport]
     known_addresses: list[str]
     waiting_email: str | None
-    mailed: list[EmailedExport]
+    mailed: list[MailedExport]
     attempts: list[AttemptsExport]
     activity: list[ActivityBody]
     activity_is_complete: bool
@@ -181,7 +181,7 @@ class Erasure:
             [body_of(SessionExport, one) for one in await personal.decode_all(Session, _values(sessions))],
             list((await personal.decode(KnownAddresses, known.value)).addresses) if known is not None else [],
             (await personal.decode(EmailChange, waiting.value)).email if waiting is not None else None,
-            [body_of(EmailedExport, one) for one in await personal.decode_all(EmailedToken, _values(mailed))],
+            [body_of(MailedExport, one) for one in await personal.decode_all(EmailedToken, _values(mailed))],
             [_attempts_export(count) for count in counts],
             activity,
             is_complete,
