@@ -62,13 +62,13 @@ from kvstore.server.requests.replies import ClientConnection, Reply, not_leading
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
+from kvstore.server.writes.admission_control import Screening
 from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
 from kvstore.server.writes.intents import WriteIntents
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.server.writes.quota import QUOTA, Quota
 from kvstore.server.writes.read_only import ReadOnlyWrites
-from kvstore.server.writes.screening import Screening
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
 from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED

@@ -8,7 +8,7 @@ from typing import Final
 
 import kvstore
 from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
-from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
+from services.orders.fulfilment.blocked_customers import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import (
     DOCUMENT_FAILED,

@@ -4,7 +4,7 @@
 |---|---|
 | `session.ended` | the session's revocation markers (`services/shared/auth/ended_sessions.py`) |
 | `session.all_ended` | the markers that refuse all older tokens, and the restore (`records/restores.py`) |
-| `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocks.py` |
+| `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
 
@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
-from services.orders.fulfilment.blocks import follow_account
+from services.orders.fulfilment.blocked_customers import follow_account
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.restores import RESTORE_KEY, Lost, read_restore, restore_in
 from services.orders.rules.draft import FORGET_ORDER

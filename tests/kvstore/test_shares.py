@@ -16,7 +16,7 @@ from kvstore.protocol.model import GrantLease, OpenSession, Put, Range, RemoveAc
 from kvstore.server.listeners import native
 from kvstore.server.reads import reads, watch
 from kvstore.server.reads.long_reads import Job, LongReads
-from kvstore.server.writes import screening
+from kvstore.server.writes import admission_control
 from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
 from kvstore.state.access.keys import NODE
@@ -174,7 +174,7 @@ async def test_the_queues_of_a_node_have_shares(
             await ops.access_add(name, read=[b""], write=[b""])
         monkeypatch.setattr(reads, "WAITING_MAX", 16)
         monkeypatch.setattr(watch, "WATCHES_MAX", 16)
-        monkeypatch.setattr(screening, "UNANSWERED_BYTES_MAX", 16 * 512)
+        monkeypatch.setattr(admission_control, "UNANSWERED_BYTES_MAX", 16 * 512)
         for _ in range(2):  # the second round shows that everything was given back
             askers = [ask(cluster, name, frame, 20) for name in ("first", "second", "ops")]
             await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]

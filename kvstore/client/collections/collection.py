@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.client.checks.arguments import Level, checked_keys, lease_of
-from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.client.collections.pages import PAGE_RECORDS, Page
 from kvstore.client.collections.values import Values
 from kvstore.client.coordination.watch import Watch

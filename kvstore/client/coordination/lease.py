@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Protocol
 
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms
-from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 

@@ -39,7 +39,7 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, checked_wait, ttl_ms
-from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.client.coordination.lease import Lease, LeaseCalls
 from kvstore.client.coordination.watch import Watch
 from kvstore.protocol.errors import KvError, Refused, Unavailable

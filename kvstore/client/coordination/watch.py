@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Callable
 
 from msgspec import Struct
 
-from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.client.transport.call import BACKOFF_MAX_S, BACKOFF_MIN_S
 from kvstore.client.transport.pool import Link, Pool, Route
 from kvstore.protocol.codec import (

@@ -34,7 +34,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kvstore.client.checks.arguments import bounds, check_int, checked_keys, deleted_prefix, lease_of
-from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes

@@ -8,7 +8,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.view import View
 from services.contracts.shop import Alarm, logo_hash
 from services.orders.emails.owner import decode_unsent
-from services.orders.fulfilment.blocks import BLOCKED, decode_block
+from services.orders.fulfilment.blocked_customers import BLOCKED, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
 from services.orders.records.restores import RESTORE_KEY, decode_restore
 from services.orders.records.settings import (

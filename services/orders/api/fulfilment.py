@@ -13,7 +13,7 @@ from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
 from services.orders.api.orders import LineItems, line_items
 from services.orders.api.payments import Number
-from services.orders.fulfilment.blocks import block, block_keys
+from services.orders.fulfilment.blocked_customers import block, block_keys
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import AMOUNT_MAX

@@ -36,7 +36,7 @@ from services.contracts.states import AT_THE_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
-from services.orders.fulfilment.blocks import block_keys
+from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, no_order

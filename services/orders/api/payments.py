@@ -35,7 +35,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.fulfilment.blocks import is_customer_blocked
+from services.orders.fulfilment.blocked_customers import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.payments.inbox import Inbox

@@ -40,7 +40,7 @@ from services.orders.catalogue.resizing import image_of_upload
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.pricing import Pricing
-from services.orders.prices.survey import ShopSurvey
+from services.orders.prices.unsellable import ShopSurvey
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings

@@ -3,7 +3,8 @@
 The transaction commits only if these conditions hold (its *comparisons*):
 - there is no record for the idempotency key, and no order with the same id;
 - the customer's account is not erased. This process may not know yet that the session is revoked;
-- the customer's email address is not blocked. Otherwise the order is placed on hold (`fulfilment/blocks.py`);
+- the customer's email address is not blocked. Otherwise the order is placed on hold
+  (`fulfilment/blocked_customers.py`);
 - the record of each SKU (its `Item`) is unchanged since its price was read. The cache may be stale: then the
   transaction fails, and the products are read and priced again;
 - the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
@@ -57,10 +58,10 @@ from services.orders.checkout.carts import (
 )
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.fulfilment.blocks import block_keys
+from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, Pricing, Shopper
-from services.orders.prices.terms import Terms, used_up
+from services.orders.prices.tables_and_coupons import Terms, used_up
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
     SMALL_UNITS,

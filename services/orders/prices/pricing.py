@@ -15,7 +15,7 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.price_tables import ONE_CODE, PriceTables
-from services.orders.prices.terms import Offer, Tables, Terms
+from services.orders.prices.tables_and_coupons import Offer, Tables, Terms
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import (
     TABLES_KEY,

@@ -20,8 +20,8 @@ OpenProvider = Callable[[aiohttp.ClientSession], Provider]
 # The providers that come with the shop. A module is imported only if the shop uses it.
 _ADAPTERS: Final = "services.orders.providers"
 BUILT_IN: Final[dict[str, str]] = {
-    "bank_transfer": "by_hand:open_bank_transfer",
-    "cash_on_delivery": "by_hand:open_cash_on_delivery",
+    "bank_transfer": "offline:open_bank_transfer",
+    "cash_on_delivery": "offline:open_cash_on_delivery",
     "store_credit": "credit:open_store_credit",
     "stripe": "stripe:open_stripe",
 }

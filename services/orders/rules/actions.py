@@ -31,8 +31,8 @@ from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, staff_rights
 from services.orders.rules.bodies import order_of, payment_body
 from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.next_steps import turns_of
 from services.orders.rules.refund_parts import Refunded
-from services.orders.rules.waiting_for import turns_of
 from services.shared.problems import Problem
 from services.shared.store.records import body_of
 

@@ -1,7 +1,7 @@
 """Decides who is notified of a change of an order.
 
 The state of an order implies a set of *notices* for its customer and for the shop: each action that is required of them
-(`waiting_for.py`), and each outcome that concerns them. A change sends the notices that are new, so no other rule has
+(`next_steps.py`), and each outcome that concerns them. A change sends the notices that are new, so no other rule has
 to deal with emails.
 
 Example: a customer chooses bank transfer, which adds the notice "payment due" and enqueues an email. If the order is
@@ -22,7 +22,7 @@ import kvstore
 from services.contracts.orders import HoldReason, Party, PaymentFlow, Step
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Order
-from services.orders.rules.waiting_for import WithParts, turns_of
+from services.orders.rules.next_steps import WithParts, turns_of
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 

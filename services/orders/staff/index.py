@@ -1,5 +1,5 @@
-"""The search index for staff: for each order, the text by which it is found (`terms.py`), and the work that it waits
-for.
+"""The search index for staff: for each order, the text by which it is found (`search_terms.py`), and the work that it
+waits for.
 
 | key, after `orders/` | holds |
 |---|---|
@@ -57,7 +57,7 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.texts import open_texts
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.refund_parts import Refunded
-from services.orders.staff.terms import FORM, Terms, forms_of_words, line_of
+from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve

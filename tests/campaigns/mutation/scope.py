@@ -27,7 +27,7 @@ MODULES = (
     "services/orders/prices/calculation.py",
     "services/orders/prices/pricing.py",
     "services/orders/records/prices.py",
-    "services/orders/prices/terms.py",
+    "services/orders/prices/tables_and_coupons.py",
     "services/orders/payments/payment_jobs.py",
     "services/users/accounts/administration.py",
     "services/users/authentication/credentials.py",

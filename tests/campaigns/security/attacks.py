@@ -64,7 +64,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/redis/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
     ),
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
-    "filled-log": ("kvstore/server/writes/test_screening.py",),
+    "filled-log": ("kvstore/server/writes/test_admission_control.py",),
     "slow-clients": ("services/shared/http/test_slow_clients.py",),
     "hidden-request": (
         "services/shared/http/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",

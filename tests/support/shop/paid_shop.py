@@ -22,9 +22,9 @@ from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from demo.sandbox.process import sandbox
 from services.orders.app import Settings
 from services.orders.jobs import OrderJobs
-from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import OpenProvider
+from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Ability, Method, Provider
 from services.orders.records.orders import decode_order, order_key
 from services.shared.emails.mailers import Mailer

@@ -46,7 +46,7 @@ from services.orders.catalogue.import_export.product_file import ProductFile, ma
 from services.orders.catalogue.inputs import Label, handle_from, input_of
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.prices.pricing import Pricing
-from services.orders.prices.survey import Surveyor
+from services.orders.prices.unsellable import Surveyor
 from services.orders.records.products import (
     ITEMS,
     Item,

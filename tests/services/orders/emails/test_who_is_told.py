@@ -22,8 +22,8 @@ from services.orders.emails.seller import Papers
 from services.orders.emails.template_values import EXAMPLES, values_of
 from services.orders.records.orders import Order, OrderLine, Payment, Refund, Return, Shipment
 from services.orders.rules.draft import FullOrder
+from services.orders.rules.next_steps import turns_of
 from services.orders.rules.notifications import OrderEmail, news_for_customer, news_for_shop
-from services.orders.rules.waiting_for import turns_of
 from services.shared.emails.writing import Templates
 
 AT_THE_PROVIDER = "it is the provider's turn, and the customer waits at the checkout"

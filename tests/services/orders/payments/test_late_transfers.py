@@ -12,7 +12,7 @@ from aiohttp import ClientResponse
 import kvstore
 from demo.seed.prices import INVOICING
 from services.admin.audit.run import audit
-from services.orders.fulfilment.blocks import block, block_keys
+from services.orders.fulfilment.blocked_customers import block, block_keys
 from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy.erasure import forget

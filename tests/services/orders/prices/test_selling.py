@@ -17,7 +17,7 @@ from services.contracts.prices import PriceMode
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Pricing, Shopper
-from services.orders.prices.terms import Tables
+from services.orders.prices.tables_and_coupons import Tables
 from services.orders.records.products import Item
 from services.orders.rules import cancellation_rules
 from services.orders.rules.draft import Draft

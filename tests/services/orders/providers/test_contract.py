@@ -10,7 +10,6 @@ import aiohttp
 import pytest
 
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
-from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
 from services.orders.providers.contract_tests import (
     CHECKS,
     ContractBroken,
@@ -19,6 +18,7 @@ from services.orders.providers.contract_tests import (
     a_request_whose_response_was_lost_is_found,
     without_a_response_the_result_is_unknown,
 )
+from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import (
     Declined,
     Lookup,

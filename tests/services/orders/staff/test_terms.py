@@ -10,7 +10,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, ShipTo
 from services.orders.staff.index import Snapshot, _Kept
-from services.orders.staff.terms import LINE_BYTES_MAX, Terms, line_of
+from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, line_of
 
 
 def line(name: str, code: str, phone: str, email: str, number: str, sku: str = "cup", billed: str = "") -> str:

@@ -13,7 +13,7 @@ import kvstore
 from kvstore import OutcomeUnknown
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
-from kvstore.server.writes import screening
+from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
 from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import Asker
@@ -51,7 +51,7 @@ async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
 async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(screening, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
+    monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
         responses = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]

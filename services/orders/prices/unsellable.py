@@ -15,7 +15,7 @@ from services.contracts.catalogue.obstacles import Obstacle, ObstacleCode, Surve
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import Pricing
-from services.orders.prices.terms import Tables
+from services.orders.prices.tables_and_coupons import Tables
 from services.orders.records.products import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
