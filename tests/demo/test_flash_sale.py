@@ -25,7 +25,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
         shop, told = paid.shop, list[Sale]()
         await shop.stock(paid.staff, "flash-sale-interrupted", 5)
         urls = str(shop.users.make_url("")), str(shop.orders.make_url(""))
-        options = SaleOptions(users_url=urls[0], orders_url=urls[1], pieces=12, seconds=0.05)
+        options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=0.05)
         sale = await FlashSale(shop.users_store, paid.session, options, told.append).run()
 
         assert (sale.state, sale.failure) == ("done", "")
