@@ -64,7 +64,7 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
     A file that is not Python counts as imported by the modules of tests that name it in a string. If two test modules
     are equally near, the one that imports less comes first, because it says more about the change.
     """
-    known = modules("kvstore", "services", "bench", "tests")
+    known = modules("kvstore", "services", "demo", "bench", "tests")
     needs = {name: imported(path, known) for name, path in known.items()}
     for name in known:
         folder = name.rpartition(".")[0]

@@ -51,7 +51,7 @@ from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.transactions.intents import Attempts, changed_key
 from kvstore.client.transactions.refusals import refused_key
-from kvstore.client.transactions.transaction import Transaction, check_not_in_function, in_function
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
 from kvstore.client.transport.cluster_file import ClusterFile
 from kvstore.client.transport.connection import Connector
@@ -271,7 +271,7 @@ class Client:
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         return expect(await self._write(Put(key, value, lease_of(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
@@ -288,7 +288,7 @@ class Client:
         All keys are deleted atomically. Raises `Refused` with the code `range_too_large` if there are more than
         25,000 records or 32 MiB: then delete the range in parts.
         """
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
@@ -297,7 +297,7 @@ class Client:
         An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
         """
         prefix = deleted_prefix(prefix)
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
 
     async def add(
@@ -324,7 +324,7 @@ class Client:
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is not None:
                 check_int(name, number)
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
 
     async def append(
@@ -342,7 +342,7 @@ class Client:
 
         Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
         """
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         return expect(await self._write(Append(prefix, value, lease_of(lease, ttl)), timeout), AppendResult)
 
     async def txn(
@@ -941,7 +941,7 @@ class Client:
         Raises `Conflict` if it got no write intent in time or if all attempts failed. Raises `OutcomeUnknown`, without
         a retry, if the commit may or may not have taken effect.
         """
-        check_not_in_function(self)
+        check_not_in_transaction(self)
         tries = Attempts(self, attempts, timeout)
         try:
             while True:

@@ -55,7 +55,7 @@ from kvstore.client.queue.typed import (
 )
 from kvstore.client.queue.worker import LEASE_S, STOP_S
 from kvstore.client.transactions.intents import Attempts
-from kvstore.client.transactions.transaction import Transaction, check_not_in_function, in_function
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, Fingerprint, Put, TxnResult
@@ -480,7 +480,7 @@ class SyncClient:
         `body` is an ordinary function, and runs in the calling thread. `Client.run_transaction` says more.
         """
         thread = self._thread()
-        check_not_in_function(thread.client)
+        check_not_in_transaction(thread.client)
         tries = Attempts(thread.client, attempts, timeout)
 
         async def release_intent() -> None:

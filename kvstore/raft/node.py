@@ -5,9 +5,9 @@ iteration, `_iterate`, does everything that is due, in this order:
 
     pass the received messages through the guard
     elections; append proposals; tick the engine
-    send what promises nothing          a leader's appends: so all disks work at the same time
+    send messages that need no sync     a leader's appends: so all disks work at the same time
     sync the log
-    send what the sync made true        acknowledgements, votes
+    send messages that waited for it    acknowledgements, votes
     apply committed entries; respond    after sending, so that applying delays no acknowledgement. A busy follower
                                         collects a few entries first (`APPLY_TOGETHER_S`)
 
@@ -552,7 +552,7 @@ class RaftNode:
         """Tick the engine, unless this is the only voter and its log is not durable up to the end.
 
         The engine of a sole voter waits for no acknowledgement, so it would commit entries that are not on
-        disk (fault 16).
+        disk (fault 16 of pysyncobj in docs/develop/raft.md).
         """
         if not self._waits_for_disk():
             self._engine.tick()
@@ -841,7 +841,8 @@ class RaftNode:
         self._wake()
 
     def _holds(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the log reaches the checkpoint already. Then an install would lose entries (fault 15)."""
+        """Return whether the log reaches the checkpoint already. Then an install would lose entries (fault 15 of
+        pysyncobj in docs/develop/raft.md)."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
     def _set_timer(self) -> None:

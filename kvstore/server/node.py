@@ -3,9 +3,9 @@
 `handle(frame, reply)` takes a frame of the native protocol, from the native listener or from an embedded client. It
 calls `reply` exactly once with the response, at once or later on the event loop:
 
-- the first frame of a connection goes to `Admission`, which authenticates the client;
-- writes are validated in `_write`, and go to the `Batcher`. Without an admin key, they pass `Screening` first, which
-  keeps unauthorized writes out of the log;
+- the first frame of a connection goes to `Authenticator`, which authenticates the client;
+- writes are validated in `_write`, and go to the `Batcher`. Without an admin key, they pass `AdmissionControl` first,
+  which keeps unauthorized writes out of the log;
 - a follower responds to a write with `not_leader` and the leader's address. If a client cannot reach that address, it
   asks the follower to forward the request (`listeners/relay.py`);
 - a write that only reads is served as a linearizable read (`writes/read_only.py`);
@@ -49,7 +49,7 @@ from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
-from kvstore.server.access.authentication import Admission, key_revoked
+from kvstore.server.access.authentication import Authenticator, key_revoked
 from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
@@ -62,7 +62,7 @@ from kvstore.server.requests.replies import ClientConnection, Reply, not_leading
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
-from kvstore.server.writes.admission_control import Screening
+from kvstore.server.writes.admission_control import AdmissionControl
 from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
 from kvstore.server.writes.intents import WriteIntents
 from kvstore.server.writes.log_clock import LogClock
@@ -130,8 +130,8 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     admin_key: model.SetAccess | None = None
 
 
-# Requests that `_as_proposed` may refuse or rewrite before they enter the log.
-_NOT_AS_SENT = frozenset(
+# Requests that `_check_or_rewrite` may refuse or rewrite before they enter the log.
+_CHECKED_BY_LEADER = frozenset(
     {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup, model.Compact}
 )
 
@@ -164,14 +164,14 @@ class ServerNode:
         self._log_clock: LogClock
         self._command_clock: CommandClock
         self._batcher: Batcher
-        self._screening: Screening
+        self._screening: AdmissionControl
         self._intents: WriteIntents
         self._reads: Reads
         self._read_only: ReadOnlyWrites
         self._watches: WatchHub
         self._relay: Relay
         self._maintenance: Maintenance
-        self._admission: Admission
+        self._authenticator: Authenticator
         self._access: Access  # as the connections and watches were last authorized by it
         self._quota: Quota
         self.listener: NativeListener | None = None
@@ -352,7 +352,7 @@ class ServerNode:
         elif isinstance(frame, codec.Relayed):
             self._relay.pass_on(frame, reply, connection)
         else:
-            self._administer(frame, reply, NOBODY if connection is None else connection.actor)
+            self._execute_other(frame, reply, NOBODY if connection is None else connection.actor)
 
     def caller(self, connection: ClientConnection | None) -> int:
         """Return whose fair share of the pools a connection uses (`kvstore/shares.py`)."""
@@ -438,8 +438,8 @@ class ServerNode:
         try:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
-            if type(mutation) in _NOT_AS_SENT:
-                frame = self._as_proposed(frame, mutation, actor)
+            if type(mutation) in _CHECKED_BY_LEADER:
+                frame = self._check_or_rewrite(frame, mutation, actor)
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
@@ -447,7 +447,7 @@ class ServerNode:
             if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
-            # An earlier attempt may have come before the store was full.
+            # If an earlier attempt has succeeded, for example before the quota was exceeded, repeat its response.
             kept = self.machine.kept_response(frame, actor)
             reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
@@ -476,7 +476,7 @@ class ServerNode:
         else:
             self._screening.submit(frame, mutation, reply, actor)
 
-    def _as_proposed(self, frame: codec.Write, mutation: model.Mutation, actor: int) -> codec.Write:
+    def _check_or_rewrite(self, frame: codec.Write, mutation: model.Mutation, actor: int) -> codec.Write:
         """Return a compaction that need not wait, or the note of a backup with this node's time. Otherwise raises
         `Refused`."""
         if isinstance(mutation, model.Compact):
@@ -560,9 +560,9 @@ class ServerNode:
         elif connection is None:
             admitted(None)  # it proves nothing, and so it is nobody
         else:
-            self._admission.admit(hello, connection, admitted)
+            self._authenticator.admit(hello, connection, admitted)
 
-    def _administer(self, frame: codec.ClientFrame, reply: Reply, actor: int) -> None:
+    def _execute_other(self, frame: codec.ClientFrame, reply: Reply, actor: int) -> None:
         raft = self._raft
 
         def done(error: KvError | None) -> None:
@@ -796,7 +796,7 @@ class ServerNode:
         self._batcher = Batcher(
             env, raft, self._log_clock, self._command_clock, self._failure, self._backpressure, self._slow, self.time
         )
-        self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
+        self._screening = AdmissionControl(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
             env,
             raft,
@@ -816,7 +816,7 @@ class ServerNode:
             env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure, self.time
         )
         first_key = self.options.admin_key
-        self._admission = Admission(env, raft, lambda: self.machine, needs_key=first_key is not None)
+        self._authenticator = Authenticator(env, raft, lambda: self.machine, needs_key=first_key is not None)
         admin_keys = AdminKeys(env.files, env.clock, self._log, self.options.data_dir, first_key)
         self._maintenance = Maintenance(
             env,

@@ -53,7 +53,7 @@ BYTES_PER_US = 256
 _CHEAP_US = 500
 # When an entry has changed this many records, the rest of its requests must be retried. The storage writes an entry in
 # one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only commands
-# can change more, and these are written in steps (`Storage.write_ahead`).
+# can change more, and these are written in steps (`Storage.stage_large_batch`).
 CHANGES_PER_ENTRY_MAX = 16_384
 # A request must also be retried if its entry would replace more than this: a quarter more than one request may. The
 # storage writes an entry in one step, which cannot pause.

@@ -6,7 +6,7 @@ expires or is revoked, all its records are deleted in one revision.
 A lease expires only by an `ExpireLeases` in the log, and so at the same entry on every replica. A leader change
 neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease expires.
 
-- The id of a lease is (log index << 16) | a number for its request (`_number_in_entry` in `machine.py`). After a
+- The id of a lease is (log index << 16) | a number for its request (`_low_id_bits` in `machine.py`). After a
   recovery, the ids skip as the revisions do. So no id is used twice, unless a client chooses an id of its own.
 - A record is under one lease at most. `Put` sets it, `Add` keeps it.
 - A lease belongs to the access key that has granted it. To all other keys, except admin keys, it looks as if it did not

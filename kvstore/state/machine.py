@@ -17,7 +17,8 @@ Rules:
 - A result is encoded once. The same bytes go to the client, and are kept in its session for a retry.
 - `apply` and reads may pause, so that the event loop stays responsive (`kvstore/work.py`). While an entry is paused,
   reads and checkpoints see nothing of it. A paused read stays at its revision.
-- The machine does not interpret `RunCommands`. It passes these requests to its extension (`extension.py`).
+- *Commands* (`RunCommands`) are the requests of another protocol, which a gateway forwards. The machine only passes
+  them to its extension (`extension.py`). To follow a put, skip all that names commands, `clocks` or the extension.
 
 Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, concurrently
 with `apply` and `read`. The caller must not let them run during `restore` and `close`.
@@ -107,12 +108,12 @@ FLUSH_BYTES = 64 * 1024 * 1024
 # It also asks after this many MVCC compactions. Each one deletes ranges that cover those before it, and until a
 # flush, RocksDB's time and memory for them grow with the square of their number.
 _FLUSH_COMPACTIONS = 50
-# To replay a request with commands takes as long as this many simple requests, before its first command.
+# The fixed cost of replaying a `RunCommands`, measured in simple requests.
 _COMMANDS_REQUESTS = 8
 
-# How often log time must be written while there are leases. If all nodes restart, or another one leads, leases may last
-# longer by this time. One entry in five seconds costs an idle cluster almost nothing.
-SILENCE_MS = 5_000
+# While there are leases, an idle leader writes the log time this often. After a restart of all nodes or a change of
+# leader, a lease may expire this much late. One entry in five seconds costs an idle cluster almost nothing.
+LOG_TIME_INTERVAL_MS = 5_000
 
 # The responses to one entry are in memory together, and those in sessions are stored in one record. A full entry of
 # usual requests has about 100 KiB of responses. Only requests that ask for large records reach this limit.
@@ -123,7 +124,7 @@ RENEWALS_PER_PAGE = 20_000
 
 # The CPU time that is counted for a simple request, with its session and its response.
 _REQUEST_US = 5
-# The same with the part that `Work` does not count: to decode the request, and to store its record.
+# Its full CPU time, including what `work.py` does not count: decoding the request, and storing its record.
 _WHOLE_REQUEST_US = 20
 
 _OVERLOADED = txn.refused(
@@ -145,6 +146,7 @@ class Machine:
         "_access",
         "_access_change",
         "_backups",
+        "_command_reads",
         "_exports",
         "_feed",
         "_leases",
@@ -153,7 +155,6 @@ class Machine:
         "_open_storage",
         "_position",
         "_readers",
-        "_reads",
         "_records",
         "_retention",
         "_sessions",
@@ -213,13 +214,14 @@ class Machine:
         self.is_applying = False
         """True while an entry is paused. Its requests have changed the sessions in memory already."""
         self.charged_work: list[tuple[int, int]] = []
-        """The accounts (`Access.account`) that pay for the last entry, each with the microseconds counted before its
-        requests. In `[(7, 0), (9, 40), (0, 100)]`, 7 has used 40 and 9 has used 60. This is not replicated."""
+        """The CPU time of the last entry by access key (`Access.account`), as pairs of (key, start in microseconds).
+        The last pair marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 has used 40 and key 9 has used 60.
+        This is not replicated."""
         self._stamped_index = position.index
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
         self._stopped = ""
-        self._reads = 0  # of commands, which may ask for a random key or member: each read gets another one
+        self._command_reads = 0  # counts read-only `RunCommands`. It is their random seed, and `log_time_due` tests it
 
     # --- position ---------------------------------------------------------------------------------------------------
 
@@ -264,7 +266,7 @@ class Machine:
 
     @property
     def command_time(self) -> object:
-        """The extension's own time (`extension.py`)."""
+        """The time by which the keys of commands expire (`extension.py`)."""
         return self._position.command_time
 
     @property
@@ -354,7 +356,7 @@ class Machine:
                 rights = access.rights(actor)
                 if access.by_name:  # without access keys, nobody is charged
                     account = access.account(actor)
-                    if kind is KeepLease:
+                    if kind is KeepLease:  # it is charged separately; -1 makes the next request start a new charge
                         actor, account = -1, keep_alives_of(account)
                     self.charged_work.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
@@ -378,9 +380,9 @@ class Machine:
             elif kind is RunCommands:
                 changed_before = len(changes)
                 response = self.extension.apply(view, request, self._position, entry.clocks, log_time_ms)  # type: ignore[arg-type]
-                self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
+                self._unflushed_requests += _replay_cost(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
-                response = self._administer(view, _number_in_entry(view, len(results)), item)
+                response = self._execute_other(view, _low_id_bits(view, len(results)), item)
             if response is RETRY_LATER:
                 retries += 1
                 if session is not None:
@@ -418,7 +420,7 @@ class Machine:
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         command_state = self.extension.state_after(view, self._position, clocks, log_time_ms)
-        self._storage.write_ahead(batch)
+        self._storage.stage_large_batch(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes
@@ -467,7 +469,7 @@ class Machine:
         if members is not None:
             self._members = members
 
-    def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
+    def _execute_other(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
         """Execute a request on sessions, leases, access keys or the cluster. `at` is the low bits of a new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
@@ -598,7 +600,7 @@ class Machine:
     def read(self, request: model.Read, log_time_ms: int = 0) -> bytes:
         """Return the encoded result of a read on the applied state. Raises `StorageFailed`.
 
-        Call `refusal` first whether the client may read this. `log_time_ms` is what log time would be now. It only
+        This does not check rights: call `refusal` first. `log_time_ms` is what log time would be now. It only
         serves to say how long a lease has left.
         """
         if type(request) is Range:
@@ -640,8 +642,8 @@ class Machine:
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
-        self._reads += 1
-        context = ReadContext(now_ms, latest_ms, cluster_id, self._reads, self._feed)
+        self._command_reads += 1
+        context = ReadContext(now_ms, latest_ms, cluster_id, self._command_reads, self._feed)
         return self.extension.read(self._read_view(), request, rights, self._position, context)
 
     def begin_export(self) -> Export:
@@ -656,8 +658,8 @@ class Machine:
         return export
 
     def changes_page(self, request: model.ReadChanges, clock_ms: int, log_time_ms: int) -> bytes:
-        """Return the encoded result of a ReadChanges, which may be a refusal. `clock_ms` is the time now, and
-        `log_time_ms` is what log time would be now. May pause. Raises `StorageFailed`."""
+        """Return the next changes for a continuous backup, encoded. It may be a refusal. `clock_ms` is the time now,
+        and `log_time_ms` is what log time would be now. May pause. Raises `StorageFailed`."""
         if request.fingerprint is not None and self.has_lost(request.fingerprint):
             why = (
                 f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
@@ -690,11 +692,11 @@ class Machine:
     def fresh_changes(
         self, first: int, most: int, keys: Set[bytes] | None = None
     ) -> list[Changed | LargeRevision] | None:
-        """Return what `Feed.fresh` returns."""
+        """Return the changes from revision `first` on, or None if they are no longer in memory (`Feed.fresh`)."""
         return self._feed.fresh(first, most, keys)
 
     def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
-        """Return what `Feed.fresh_keys` returns."""
+        """Return the keys changed from revision `first` on. None if they exceed `most`, or are no longer in memory."""
         return self._feed.fresh_keys(first, most)
 
     def read_changes(self, place: Place) -> Iterator[Changed]:
@@ -712,13 +714,14 @@ class Machine:
         """Return True if an ExpireLeases would expire a lease at `log_time_ms`. Cheap enough to ask often."""
         return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned(self._access.is_removed))
 
-    def stamp_due(self, log_time_ms: int) -> bool:
+    def log_time_due(self, log_time_ms: int) -> bool:
         """Return True if an idle leader should propose an entry, of any kind, only to record the log time.
 
         That is needed while there are leases, or commands are in use. Otherwise a restarted node would resume from an
         old log time, and leases and the keys of commands would expire late.
         """
-        return log_time_ms - self._position.log_time_ms >= SILENCE_MS and bool(self._leases.by_id or self._reads)
+        is_due = log_time_ms - self._position.log_time_ms >= LOG_TIME_INTERVAL_MS
+        return is_due and bool(self._leases.by_id or self._command_reads)
 
     def expiry_due(self, log_time_ms: int) -> bool:
         """Return True if an ExpireSessions would expire a session at `log_time_ms`. Cheap enough to ask often."""
@@ -775,7 +778,8 @@ class Machine:
     # --- durability -------------------------------------------------------------------------------------------------
 
     def flush_due(self, share: float = 1.0) -> bool:
-        # With a sum, the flushes of two nodes stay staggered, even if the size of requests changes.
+        # `share` is a fraction of the limits, so that nodes can flush at different times. Adding the two ratios keeps
+        # these times apart, even if the size of requests changes.
         return self._unflushed_requests / FLUSH_REQUESTS + self._unflushed_bytes / FLUSH_BYTES >= share
 
     def flush(self) -> int:
@@ -838,7 +842,7 @@ class Machine:
                 self._stopped += f"; and at the end {error}"
 
 
-def _as_requests(request: RunCommands, changed: int) -> int:
+def _replay_cost(request: RunCommands, changed: int) -> int:
     """Return how many simple requests take about as long to replay as commands that have changed this number of
     records. One request may have thousands of commands, and one command may change thousands of records."""
     return _COMMANDS_REQUESTS + max(
@@ -855,18 +859,21 @@ def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | Non
     return None
 
 
-def _number_in_entry(view: Overlay, position: int) -> int:
-    """Return the last bits of the id of a new session or lease: the position of its request, shifted by the checksum.
+def _low_id_bits(view: Overlay, position: int) -> int:
+    """Return the low bits of the id of a new session or lease: its request's index in the entry, plus the checksum.
 
-    After a rollback of the disks, the log uses lost indexes again, while clients still have ids of that time. Without
-    the shift, a new client could get the same id, and two clients would share one session or one lease.
+    If the disks are rolled back to an earlier copy, the log reuses indexes while clients still have ids made of them.
+    Without the checksum, a new client could get the same id, and two clients would share one session or one lease.
     """
     return (position + view.checksum) % (1 << POSITION_BITS)
 
 
 def _index_for_ids(view: Overlay, index: int) -> int:
-    """Return the index that the ids of an entry's leases are made of. A recovery skips revisions, but its log uses the
-    indexes of the lost entries again. Clients may still have the leases of these, so the ids skip as well."""
+    """Return the high bits of the id of a new lease. Normally that is the log index.
+
+    After a disaster recovery (`SkipRevisions`), the log reuses the indexes of lost entries, while clients may still
+    have leases from them. So the ids jump ahead as far as the revisions did.
+    """
     skips = view.revision // model.RESTORED_AHEAD - index // model.RESTORED_AHEAD
     return index + skips * model.RESTORED_AHEAD if skips > 0 else index
 

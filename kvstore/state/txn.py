@@ -117,7 +117,8 @@ def execute(view: Overlay, request: Operation) -> bytes:
 
 
 def _may_be_shared(lease: int) -> bool:
-    """Return True if this `lease` of a write is a time to live, or an id that shared leases have."""
+    """Return True if the write has a `ttl`, which is sent as a negative `lease`, or names a *shared lease*: one that
+    the store grants itself, for records that expire at the same time (`leases.py`)."""
     return lease < 0 or lease in SHARED_IDS
 
 

@@ -406,7 +406,7 @@ _running: ContextVar[tuple[object, Transaction] | None] = ContextVar("transactio
 
 @contextmanager
 def in_function(client: object, txn: Transaction) -> Iterator[None]:
-    """Mark a block as the function of a transaction, for `check_not_in_function`."""
+    """Mark a block as the function of a transaction, for `check_not_in_transaction`."""
     token = _running.set((client, txn))
     try:
         yield
@@ -415,7 +415,7 @@ def in_function(client: object, txn: Transaction) -> Iterator[None]:
             _running.reset(token)
 
 
-def check_not_in_function(client: object) -> None:
+def check_not_in_transaction(client: object) -> None:
     """Raise `RuntimeError` if the function of one of this client's transactions is the caller."""
     running = _running.get()
     if running is not None and running[0] is client and running[1]._state == "open":

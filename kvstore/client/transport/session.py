@@ -10,7 +10,7 @@ Rules
 - At most `WINDOW` numbers are between `acked_below` and the next number, and their requests have at most
   `UNANSWERED_BYTES_MAX` bytes. Further writes wait in line. If the line is full, they are refused with `overloaded`.
 - The keep-alive of a lease does not wait in line. Otherwise a program that writes more than its cluster can take would
-  lose its leases. `KEEPS` numbers beyond the window are reserved for keep-alives.
+  lose its leases. `KEEP_ALIVE_SLOTS` numbers beyond the window are reserved for keep-alives.
 - If a session has expired, a write whose outcome is unknown is never sent in a new session: see `call.py`.
 
 After RIFL, "Implementing Linearizability at Large Scale and Low Latency" (SOSP 2015), and Ongaro's thesis, section 6.3.
@@ -34,14 +34,14 @@ from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unav
 from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.timing.countdown import Countdown
 
-# `KEEPS` and `WINDOW` share the responses that the store keeps for a session. `KEEPS` is enough for a few keep-alives
-# of each of some tens of leases, while the oldest request is being retried.
-KEEPS = 64
-WINDOW = RESPONSES_MAX - KEEPS
+# `KEEP_ALIVE_SLOTS` and `WINDOW` share the responses that the store keeps for a session. `KEEP_ALIVE_SLOTS` is enough
+# for a few keep-alives of each of some tens of leases, while the oldest request is being retried.
+KEEP_ALIVE_SLOTS = 64
+WINDOW = RESPONSES_MAX - KEEP_ALIVE_SLOTS
 # Twenty of the largest requests, or a full window of 32 KiB each. That keeps any node busy, and fits into memory.
 UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
 # Writes that may wait behind a full window. Sixteen windows are more than a second's work. A longer line helps nobody.
-LINE_MAX = 16 * WINDOW
+QUEUED_MAX = 16 * WINDOW
 # A session expires after 60 s without a request, so three renewals in a row would have to get lost. If a session's time
 # is shorter, it is renewed more often.
 RENEW_EVERY_S = 20.0
@@ -246,9 +246,9 @@ class Sessions:
             self._dispatcher.hold(call)
             self._admit(session, call)
             return
-        if len(self._line) >= LINE_MAX:
+        if len(self._line) >= QUEUED_MAX:
             raise Unavailable(
-                f"{LINE_MAX} writes of this client wait behind {WINDOW} in flight; send fewer at a time",
+                f"{QUEUED_MAX} writes of this client wait behind {WINDOW} in flight; send fewer at a time",
                 code="overloaded",
             )
         self._dispatcher.hold(call)
@@ -309,7 +309,7 @@ class Sessions:
 
     @staticmethod
     def _may_overtake(session: Session, call: WriteCall) -> bool:
-        is_room = session.next_seq - session.acked_below < WINDOW + KEEPS
+        is_room = session.next_seq - session.acked_below < WINDOW + KEEP_ALIVE_SLOTS
         return is_room and codec.is_keep_alive(call.request)
 
     def _admit(self, session: Session, call: WriteCall) -> None:

@@ -27,7 +27,7 @@ REFUSED_AFTER_S = 0.25
 Admitted = Callable[[KvError | None], None]
 
 
-class Admission:
+class Authenticator:
     """Each node has one."""
 
     def __init__(self, env: Environment, raft: RaftNode, machine: Callable[[], Machine], *, needs_key: bool) -> None:

@@ -43,7 +43,7 @@ _SLICE_BYTES = 512 * 1024
 _Suspected = tuple[codec.Write, Reply, int]
 
 
-class Screening:
+class AdmissionControl:
     """Each node has one."""
 
     def __init__(

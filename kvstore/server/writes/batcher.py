@@ -60,8 +60,8 @@ WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MA
 # After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
-# From this part of the high marks on, the longest queue of a key gets no further entry, even that of an admin key.
-# While the key waits for time, the node must read from the others. The rest has room for two of the largest requests.
+# Above this fraction of the `_HIGH` limits, the longest queue takes no further entry, even that of an admin key. So one
+# throttled access key cannot stop the reading for all. The rest has room for two of the largest requests.
 _CROWDED = 3 / 4
 
 # A leader may be unable to take proposals for a moment: during a leadership transfer, or until its first entry is
@@ -84,7 +84,7 @@ def operations_in(request: model.Mutation) -> int:
 
 
 def queue_of(request: model.Mutation, account: int) -> int:
-    """Return the queue for a write of a key (`Access.account`)."""
+    """Return the queue for a write that this access key has sent (`Access.account`)."""
     kind = type(request)
     return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
@@ -123,7 +123,7 @@ class Batcher:
         self._failure = failure
         self._on_pressure = on_pressure
         self._slow = slow
-        self._queues: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
+        self._queues: dict[int, deque[_Entry]] = {}  # by access key. Never empty; the last entry takes new writes
         self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
         self._time = time
         self._under_way = time.under_way  # entries by caller
@@ -196,7 +196,7 @@ class Batcher:
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
         """Call `work` when as many writes have completed as are pending now. That may be at once. If only the
-        writes of keys that wait for time are left, call it without them."""
+        writes of throttled access keys are left, call it without them."""
         self._barriers.append((self._completed + self._proposed_open + self._waiting_requests, work))
         self._note_completed(0)
         self._schedule()

@@ -79,7 +79,7 @@ class Maintenance:
             self._raise_version()
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
-            if self._machine().stamp_due(now_ms):
+            if self._machine().log_time_due(now_ms):
                 self._begin("writing down log time", _EXPIRE_LEASES)  # it ends only leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)

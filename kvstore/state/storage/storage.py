@@ -75,7 +75,7 @@ class Storage(Protocol):
 
     def batch(self) -> Batch: ...
 
-    def write_ahead(self, batch: Any) -> None:
+    def stage_large_batch(self, batch: Any) -> None:
         """Do most of the work for a large batch now, in steps that may pause. Raises `StorageFailed`.
 
         Nothing of it can be read, or survives a crash, before `write` gets the same batch. Write no other batch in
@@ -693,7 +693,7 @@ class RocksStorage:
     def batch(self) -> _RocksBatch:
         return _RocksBatch()
 
-    def write_ahead(self, batch: _RocksBatch) -> None:
+    def stage_large_batch(self, batch: _RocksBatch) -> None:
         if len(batch.written) + len(batch.deleted) <= WRITTEN_AT_ONCE_MAX:
             return
         for changes in batch.take_steps():

@@ -1,4 +1,4 @@
-"""The old values of a storage, while it writes a large batch in steps (`Storage.write_ahead`).
+"""The old values of a storage, while it writes a large batch in steps (`Storage.stage_large_batch`).
 
 Until the last step, readers get these old values. Each step also stores them. So after a crash, the steps can be
 undone.

@@ -225,6 +225,8 @@ class OrderPlacement:
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+            # `found` is empty at the first attempt. After a failed comparison, it has the read of `erased_key`: if that
+            # finds a record, the account is erased. Otherwise something else has changed, so read it again.
             nonlocal is_first, products, given, terms
             if found and found[0].records:
                 raise session_ended()

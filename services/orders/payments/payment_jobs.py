@@ -157,7 +157,8 @@ class PaymentJobs:
 
     async def do_payment(self, run: JobRun) -> None:
         """Take the next step of a payment, according to its state: authorise, capture, void or reconcile it."""
-        order_id, attempt = _subject(run)
+        order_id, attempt = _subject(run)  # the payment's number in its order; `run.job.attempt` counts retries
+        # A job with `once` is never retried. Webhooks and reconciliation write such jobs, to poll the provider.
         is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
         found = copied_order(run.job.arguments, run.revision) if is_new else None
         found = found or await self._orders.read(order_id)
@@ -172,16 +173,16 @@ class PaymentJobs:
             return
         match payment.state:
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
-                await self._authorised(run, found, payment, await self._authorise(run, payment))
+                await self._record_authorisation(run, found, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
                 if payment.flow.is_by_hand and not payment.is_unwanted and await self._waits_for_admin(run, order_id):
                     return
-                await self._authorised(run, found, payment, await self._present_result(payment))
+                await self._record_authorisation(run, found, payment, await self._current_result(payment))
             case PaymentState.CAPTURING:
                 await self._capture(run, found, payment)
             case PaymentState.VOIDING:
                 await self._void(run, payment)
-            case _ if _may_move_by_itself(payment):
+            case _ if _may_change_at_provider(payment):
                 await self._reconcile(run, order_id, attempt)
             case _:
                 await run.finish()
@@ -205,7 +206,7 @@ class PaymentJobs:
             assert found is not None  # orders are never deleted
             join(found.order.trace)
             payment = found.payments[attempt]
-            if not _may_move_by_itself(payment):
+            if not _may_change_at_provider(payment):
                 break
             try:
                 charge = await self._present_charge(payment)
@@ -257,7 +258,7 @@ class PaymentJobs:
         is_doubtful = payment.is_unwanted or payment.state is PaymentState.UNKNOWN
         return await self._result_of(run, payment, provider.authorise, request, _lookup(payment), ask=is_doubtful)
 
-    async def _authorised(
+    async def _record_authorisation(
         self, run: JobRun, found: FullOrder, payment: Payment, result: Result | ProviderRefused
     ) -> None:
         """Record the result of an authorisation."""
@@ -309,7 +310,7 @@ class PaymentJobs:
         result = last = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
         if isinstance(result, ProviderRefused):
             # Perhaps there is nothing to void: the customer refused the payment, or somebody captured it.
-            found = last = await self._present_result(payment)
+            found = last = await self._current_result(payment)
             if isinstance(found, Succeeded) and found.charge.captured:
                 taken = found.charge
             elif not (isinstance(found, Declined) or (isinstance(found, Succeeded) and found.charge.is_voided)):
@@ -329,7 +330,7 @@ class PaymentJobs:
 
         await self._orders.finish(run, payment.order_id, decide)
 
-    async def _present_result(self, payment: Payment) -> Result:
+    async def _current_result(self, payment: Payment) -> Result:
         """Return the current state of the payment at the provider, including changes by others. Raises `Again` if there
         is none now."""
         key = request_key(payment.order_id, payment.attempt, Operation.AUTHORISE)
@@ -340,7 +341,7 @@ class PaymentJobs:
 
     async def _present_charge(self, payment: Payment) -> Charge | None:
         """Return the charge of a payment that was authorised, or None if the provider's response does not tell."""
-        found = await self._present_result(payment)
+        found = await self._current_result(payment)
         if isinstance(found, Succeeded):
             return found.charge
         if isinstance(found, Declined) and not payment.captured:  # some providers return this after expiry
@@ -467,7 +468,7 @@ class PaymentJobs:
         return Again(PROVIDER_UNKNOWN)
 
 
-def _may_move_by_itself(payment: Payment) -> bool:
+def _may_change_at_provider(payment: Payment) -> bool:
     """Return whether a payment can change at the provider while the shop has no request in flight."""
     if payment.flow.is_by_hand:
         return False

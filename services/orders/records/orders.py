@@ -181,7 +181,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
     - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
-    - `is_proved`: the contact's email address is verified. Also true if the shop sends none, and for orders of 1.0.0.
+    - `is_proved`: the contact's email address is verified. Also true if the shop sends no emails, and by default.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.

@@ -104,7 +104,7 @@ _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
-FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`. Waiting jobs of 1.0.0 have this name
+FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`. Stored jobs have this name, so it cannot change
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
 # There are fewer than half as many codes (docs/shop/orders.md lists them), so none is ever dropped. The limit is for a

@@ -176,8 +176,8 @@ def _make_way(draft: Draft, method: Method, token: str) -> None:
 
 
 def capture(draft: Draft, attempt: int) -> Payment:
-    """Capture all that is owed. The provider releases the rest of the authorised amount. Version 1.0.0 could capture a
-    part and have the rest held: such a rest can still be captured. Raises `Problem`: `order_state`, `not_found`."""
+    """Capture all that is owed. The provider releases the rest of the authorised amount. If the shop has captured
+    a part and the rest is still held, this captures the rest. Raises `Problem`: `order_state`, `not_found`."""
     order, payment = draft.order, draft.find(Payment, attempt)
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:

@@ -13,7 +13,7 @@ from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.state.access.keys import NODE
-from kvstore.state.machine import SILENCE_MS
+from kvstore.state.machine import LOG_TIME_INTERVAL_MS
 from tests.kvstore.state.model import Call
 from tests.kvstore.state.node import StateNode
 
@@ -145,11 +145,11 @@ def test_a_quiet_log_gets_regular_entries_with_the_time_while_commands_are_used(
     """Otherwise a node that restarts would show expired keys again for as long as the log was quiet."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
-    late_ms = node.now_ms + SILENCE_MS
-    assert not node.machine.stamp_due(late_ms)
+    late_ms = node.now_ms + LOG_TIME_INTERVAL_MS
+    assert not node.machine.log_time_due(late_ms)
     node.look(block("GET b"))
-    assert node.machine.stamp_due(late_ms)
-    assert not node.machine.stamp_due(late_ms - 1)
+    assert node.machine.log_time_due(late_ms)
+    assert not node.machine.log_time_due(late_ms - 1)
 
 
 def test_a_watched_key_is_hidden_only_when_the_log_has_its_time() -> None:

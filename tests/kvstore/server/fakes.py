@@ -108,7 +108,7 @@ class FakeMachine:
     def lease_expiry_due(self, log_time_ms: int) -> bool:
         return self.leases_due > 0
 
-    def stamp_due(self, log_time_ms: int) -> bool:
+    def log_time_due(self, log_time_ms: int) -> bool:
         return False
 
     def compaction_due(self, log_time_ms: int) -> int | None:
@@ -229,19 +229,19 @@ class FakeRaft:
 
     def add_learner(self, member: model.Member, done: Callable[[KvError | None], None], *, version: int = 0) -> None:
         self.asked_version = version
-        self._administer(done, "add_learner", member)
+        self._execute_other(done, "add_learner", member)
 
     def promote(self, name: str, done: Callable[[KvError | None], None], *, version: int = 0) -> None:
         self.asked_version = version
-        self._administer(done, "promote", name)
+        self._execute_other(done, "promote", name)
 
     def remove(self, name: str, done: Callable[[KvError | None], None], *, force: bool = False) -> None:
-        self._administer(done, "remove", name, *(["force"] if force else []))
+        self._execute_other(done, "remove", name, *(["force"] if force else []))
 
     def transfer(self, name: str, done: Callable[[KvError | None], None]) -> None:
-        self._administer(done, "transfer", name)
+        self._execute_other(done, "transfer", name)
 
-    def _administer(self, done: Callable[[KvError | None], None], *call: object) -> None:
+    def _execute_other(self, done: Callable[[KvError | None], None], *call: object) -> None:
         self.calls.append(call)
         done(self.admin_error)
 

@@ -24,7 +24,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import leases
-from kvstore.state.machine import SILENCE_MS
+from kvstore.state.machine import LOG_TIME_INTERVAL_MS
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import StorageFailed
 from tests.kvstore.state.model import Call, code_of
@@ -262,13 +262,13 @@ def test_a_lease_id_that_is_granted_again_has_a_new_time(node: StateNode) -> Non
 def test_a_quiet_log_gets_regular_entries_with_the_time(node: StateNode) -> None:
     """Otherwise a node that restarts would give every lease its whole time again."""
     node.apply(Put(b"a", b""), at_ms=1000)
-    assert not node.machine.stamp_due(10**12)
+    assert not node.machine.log_time_due(10**12)
     node.apply(GrantLease(TTL_MS, 1), at_ms=1000)
-    assert not node.machine.stamp_due(1000 + SILENCE_MS - 1)
-    assert node.machine.stamp_due(1000 + SILENCE_MS)
+    assert not node.machine.log_time_due(1000 + LOG_TIME_INTERVAL_MS - 1)
+    assert node.machine.log_time_due(1000 + LOG_TIME_INTERVAL_MS)
     revision = node.machine.revision
-    node.apply(ExpireLeases(), at_ms=1000 + SILENCE_MS)
-    assert not node.machine.stamp_due(1000 + 2 * SILENCE_MS - 1)
+    node.apply(ExpireLeases(), at_ms=1000 + LOG_TIME_INTERVAL_MS)
+    assert not node.machine.log_time_due(1000 + 2 * LOG_TIME_INTERVAL_MS - 1)
     assert node.machine.revision == revision
 
 

@@ -78,7 +78,7 @@ class InMemory:
             chosen.reverse()
         return zip(chosen, list(map(values.__getitem__, chosen)), strict=True)
 
-    def write_ahead(self, batch: MemoryBatch) -> None:
+    def stage_large_batch(self, batch: MemoryBatch) -> None:
         """Do nothing: no reader could tell."""
 
     def batch(self) -> MemoryBatch:

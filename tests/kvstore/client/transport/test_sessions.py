@@ -13,7 +13,7 @@ import kvstore
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.client.transport import call as client_call
 from kvstore.client.transport import session as client_session
-from kvstore.client.transport.session import KEEPS, WINDOW, Session
+from kvstore.client.transport.session import KEEP_ALIVE_SLOTS, WINDOW, Session
 from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, Write
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepLease, KeepSession, OpenSession, Put
@@ -268,7 +268,7 @@ async def test_keep_alives_do_not_wait_behind_a_full_window(
     kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 4)
-    monkeypatch.setattr(client_session, "KEEPS", 2)
+    monkeypatch.setattr(client_session, "KEEP_ALIVE_SLOTS", 2)
     await kv.put(b"first", b"")
     node.always = swallow
     calls: list[asyncio.Future[object]] = []
@@ -283,7 +283,7 @@ async def test_keep_alives_do_not_wait_behind_a_full_window(
 
 
 def test_the_store_keeps_all_responses_that_may_be_unacknowledged() -> None:
-    assert WINDOW + KEEPS == RESPONSES_MAX
+    assert WINDOW + KEEP_ALIVE_SLOTS == RESPONSES_MAX
 
 
 async def test_a_waiting_call_that_times_out_was_never_sent(kv: Client, node: FakeNode) -> None:
@@ -325,7 +325,7 @@ async def test_the_queue_of_waiting_calls_is_bounded(
     kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 4)
-    monkeypatch.setattr(client_session, "LINE_MAX", 4)
+    monkeypatch.setattr(client_session, "QUEUED_MAX", 4)
     await kv.put(b"first", b"")
     node.always = swallow
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"", timeout=0.2)) for number in range(8)]

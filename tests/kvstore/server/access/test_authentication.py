@@ -11,7 +11,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.protocol.secret import hash_of
 from kvstore.raft.node import RaftNode
-from kvstore.server.access.authentication import REFUSED_AFTER_S, Admission
+from kvstore.server.access.authentication import REFUSED_AFTER_S, Authenticator
 from kvstore.server.requests.replies import ClientConnection
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.state.machine import Machine
@@ -31,7 +31,7 @@ class Setup:
             return cast(Machine, SimpleNamespace(access=self.access))
 
         env, raft = virtual_environment(self.world), cast(RaftNode, self.raft)
-        self.admission = Admission(env, raft, machine, needs_key=needs_key)
+        self.admission = Authenticator(env, raft, machine, needs_key=needs_key)
         self.connection = SimpleNamespace(actor=NOBODY, certificate=None)
         self.answers: list[KvError | None] = []
 

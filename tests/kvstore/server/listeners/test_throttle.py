@@ -143,9 +143,9 @@ def test_the_limits_fit_those_of_our_client() -> None:
     from kvstore import Client
     from kvstore.client.transport.call import READS_MAX
     from kvstore.client.transport.frames import SILENCE_S
-    from kvstore.client.transport.session import KEEPS, WINDOW
+    from kvstore.client.transport.session import KEEP_ALIVE_SLOTS, WINDOW
 
     overhead = throttle_module._HELD_OVERHEAD_BYTES
-    assert (READS_MAX + WINDOW + KEEPS) * (overhead + 200) < HELD_BYTES_MAX
+    assert (READS_MAX + WINDOW + KEEP_ALIVE_SLOTS) * (overhead + 200) < HELD_BYTES_MAX
     assert Client(["127.0.0.1:1"])._timeout_s > 2 * HOLD_S
     assert 1.0 + POLL_MAX_S < SILENCE_S, "even at one request a second it answers in time"
