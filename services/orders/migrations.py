@@ -9,8 +9,8 @@ from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
-from services.orders.records.orders import decode_refund
-from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
+from services.orders.records.orders import Refund, decode_refund
+from services.orders.rules.draft import PAYMENT_JOB, Draft, FullOrder, payment_subject
 from services.orders.rules.reconciliation_rules import reverse, set_disputes
 from services.shared.store.ids import now_ms
 from services.shared.store.migrations import Conversion, Migration, Migrations
@@ -22,6 +22,15 @@ def _is_chargeback(record: kvstore.Record) -> bool:
     return b'"origin":"chargeback"' in record.value and b'"state":"succeeded"' in record.value
 
 
+def is_unmigrated(found: FullOrder) -> bool:
+    """Return whether an order still has a chargeback as a refund: it was skipped as damaged, or was just restored."""
+    return any(_is_chargeback_refund(one) for one in found.refunds.values())
+
+
+def _is_chargeback_refund(refund: Refund) -> bool:
+    return refund.origin is RefundOrigin.CHARGEBACK and refund.state is RefundState.SUCCEEDED
+
+
 async def _to_dispute(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """1.0.0 recorded a chargeback as a refund. Reverse all such refunds of the order, which also cancels their credit
     notes, and open a dispute for their sum. The refundable money stays the same. A job then asks the provider whether
@@ -31,13 +40,12 @@ async def _to_dispute(store: kvstore.Client, record: kvstore.Record) -> Conversi
     assert found is not None  # orders are never deleted
     draft, taken = Draft(found, now_ms()), 0
     for one in found.refunds.values():
-        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
+        if _is_chargeback_refund(one):
             reverse(draft, one, "now_a_dispute")
             taken += one.amount
     if not taken:  # it was converted together with an earlier refund
         return Conversion([])
-    # If the record was skipped at first, a worker may have recorded the dispute since.
-    set_disputes(draft, max(taken, found.order.disputes.taken), found.order.disputes.lost)
+    set_disputes(draft, taken, 0)
     ask = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(refund.order_id, refund.attempt), once=True)
     return Conversion([*draft.operations(), ask], [draft.unchanged])
 

@@ -227,15 +227,19 @@ async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: P
     await MIGRATIONS.check(store)
     assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
     await store.put(payment.key, payment.value)
-    paid.start_patient_worker()  # it records the dispute first, and the migration must not count that twice
+    paid.start_patient_worker()  # it meets the order before the migration does, and must not count the dispute twice
+    poll = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)
 
-    async def has_dispute() -> bool:
-        return await money_of(store, order) == (2000, 2000, 0)
+    async def has_polled() -> bool:
+        return await store.get(poll.key) is None
 
-    await store.txn(success=[jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)])
-    await until(has_dispute, PATIENCE_S, "the worker has asked the provider")
+    await store.txn(success=[poll])
+    await until(has_polled, PATIENCE_S, "the worker has run the job")
+    assert await money_of(store, order) == (2000, 0, 500)
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled", refunded=2500)
     await MIGRATIONS.run(store)
-    assert await money_of(store, order) == (0, 2000, 500)
+    assert await money_of(store, order) == (500, 2000, 0)
     assert not (await store.range(prefix=b"orders/migration/skipped/")).records
     assert (await audit(store, paid.books)).violations == []
 

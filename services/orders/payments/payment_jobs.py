@@ -32,6 +32,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.checkout.unpaid_budget import UnpaidBudget
+from services.orders.migrations import is_unmigrated
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
@@ -206,7 +207,8 @@ class PaymentJobs:
             assert found is not None  # orders are never deleted
             join(found.order.trace)
             payment = found.payments[attempt]
-            if not _may_change_at_provider(payment):
+            # Before its migration, an order would count a chargeback twice. The migration writes this job again.
+            if not _may_change_at_provider(payment) or is_unmigrated(found):
                 break
             try:
                 charge = await self._present_charge(payment)

@@ -29,7 +29,7 @@ IP address and the user agent are stored separately, where erasure can delete th
 key of the user who acted on their own account, otherwise with the service's key (`personal_data.py`). The entry has a
 hash of that record, so nobody can put another address in its place.
 
-An entry is kept for `KEPT_S`, and at most two days longer. Texts are cut at `TEXT_CHARS_MAX`. So it has at most some
+An entry is kept for `KEPT_S`, and at most three hours longer. Texts are cut at `TEXT_CHARS_MAX`. So it has at most some
 kilobytes, and some hundred bytes more for each variant of a product that it changes.
 """
 

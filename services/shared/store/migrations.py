@@ -10,7 +10,8 @@ the pending ones at its start. Until they are done, it responds with 503, and it
 
 1. One transaction writes a batch of conversions and advances the position, if that is unchanged. So each record is
    converted once, even if a process is killed, or if several run at the same time.
-2. The position is part of each backup, and processes keep reading it. After a restore, they migrate again.
+2. The position is part of each backup, and processes keep reading it. After a restore, they migrate again. Until
+   then, and after step 3, other code can meet an old record, and must do no harm with it.
 3. A damaged record is reported and skipped. It is retried at each start, and once an hour.
 4. A position beyond the last known migration was written by a newer version. The process refuses to run.
 """
