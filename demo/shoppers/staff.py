@@ -458,7 +458,7 @@ class Staff:
         return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body
 
     async def _tried(self, work: Awaitable[None]) -> None:
-        """Do a piece of work. If it fails, count that and continue with other work. Errors of the services were counted
+        """Do a unit of work. If it fails, count that and continue with other work. Errors of the services were counted
         already."""
         try:
             await work

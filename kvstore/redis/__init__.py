@@ -24,7 +24,7 @@ A request names a `root`, by default `redis/`. Below it:
 | root + `*members/` + id + `#` + number | a node of its index of counts |
 | root + `*expiry/` + time + database + `/` + key | nothing: the key has to be looked at then |
 | root + `*garbage/` + id | nothing: the members with this id belong to no key any more. Later, how far the sweep is |
-| root + `*garbage/` + id + number | a range of members that was removed from its key (`cuts.py`) |
+| root + `*garbage/` + id + number | a range of members that was removed from its key (`storage/cuts.py`) |
 | root + `*messages` | the newest messages that were published. If they need more records, these end with `/1`, `/2` … |
 | root + `*functions` | all libraries of FUNCTION LOAD. Only the gateway uses it |
 | root + `*scripts/` + SHA-1 | a script of SCRIPT LOAD. Only the gateway uses it |

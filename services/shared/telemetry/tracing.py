@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 HEADER: Final = "traceparent"
 PROBES: Final = ("/livez", "/readyz", "/metrics")  # machines ask for these every few seconds
-# In one piece of work. A stream may be open for hours, and would otherwise make a trace that no tool can show.
+# In one unit of work. A stream may be open for hours, and would otherwise make a trace that no tool can show.
 _SPANS_MAX: Final = 500
 _NO_SPAN: Final = nullcontext()
 
@@ -164,7 +164,7 @@ class _Work(Span):
 
 
 def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
-    """Return the span of a piece of work. `kind` is SERVER, CONSUMER or CLIENT. If `parent` is not a valid
+    """Return the span of a unit of work. `kind` is SERVER, CONSUMER or CLIENT. If `parent` is not a valid
     `traceparent`, the span begins a new trace."""
     if _recorder is None:
         return _NO_SPAN

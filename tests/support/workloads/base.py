@@ -1,6 +1,6 @@
 """The common parts of all workloads, and how an operation and its outcome get into the history.
 
-A workload is a client program whose responses can be checked. It runs on any `kvstore.client.Client`: of a
+A workload is a client program whose responses can be checked. It runs on any `kvstore.Client`: of a
 simulated cluster, of real processes, or of an embedded store. It takes all random numbers from the given
 `Random`, and reads no clock.
 

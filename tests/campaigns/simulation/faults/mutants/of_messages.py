@@ -156,7 +156,7 @@ def snapshot_replaces_a_longer_log(patches: Patches) -> None:
 
 @mutant("G11b")
 def unreadable_message_raises(patches: Patches) -> None:
-    """A message that cannot be decoded raises an exception in the turn that reads it."""
+    """A message that cannot be decoded raises an exception in the loop iteration that reads it."""
     patches.rewrite(RaftNode, "_receive_all", ('self._guard.dropped["malformed"] += 1', "raise"))
 
 
