@@ -74,13 +74,13 @@ _EXPIRED = refused(Refused("the session is unknown or has expired; open a new on
 _STALE = refused(Refused("this sequence number was acknowledged before", code="stale_sequence"))
 _FULL = refused(
     Refused(
-        f"the session holds {RESPONSES_MAX} answers or {RESPONSES_BYTES_MAX} bytes that are not acknowledged; "
+        f"the session holds {RESPONSES_MAX} responses or {RESPONSES_BYTES_MAX} bytes that are not acknowledged; "
         "acknowledge some first",
         code="session_full",
     )
 )
 _SHARE_FULL = refused(
-    Refused("the sessions of this access key hold too many answers; acknowledge some first", code="session_full")
+    Refused("the sessions of this access key hold too many responses; acknowledge some first", code="session_full")
 )
 TOO_MANY = refused(Refused("too many sessions are open; try later", code="too_many_sessions"))
 _BAD_SEQUENCE = refused(Refused("a sequence number in a session must be at least 1", code="invalid_request"))
