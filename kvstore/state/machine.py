@@ -595,7 +595,7 @@ class Machine:
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
         if session is None or rights is None or session.owner != rights.number:
             return None
-        return session.answers.get(write.seq)
+        return session.responses.get(write.seq)
 
     def read(self, request: model.Read, log_time_ms: int = 0) -> bytes:
         """Return the encoded result of a read on the applied state. Raises `StorageFailed`.

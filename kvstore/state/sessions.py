@@ -87,7 +87,7 @@ _BAD_SEQUENCE = refused(Refused("a sequence number in a session must be at least
 
 
 class Session:
-    __slots__ = ("acked_below", "answers", "id", "last_ms", "owner", "size_bytes", "unwritten")
+    __slots__ = ("acked_below", "id", "last_ms", "owner", "responses", "size_bytes", "unwritten")
 
     def __init__(self, session_id: int, last_ms: int, owner: int) -> None:
         """`owner` is the number of the access key that has opened the session."""
@@ -95,18 +95,18 @@ class Session:
         self.last_ms = last_ms
         self.owner = owner
         self.acked_below = 1
-        self.answers: dict[int, bytes] = {}
+        self.responses: dict[int, bytes] = {}
         self.size_bytes = 0
         self.unwritten = False
 
     @property
     def memory_bytes(self) -> int:
-        return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.answers)
+        return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.responses)
 
     def acknowledge(self, acked_below: int) -> int:
         """Forget every response below `acked_below`, and return the bytes of memory that they took. O(these
         responses)."""
-        responses, freed_bytes = self.answers, 0
+        responses, freed_bytes = self.responses, 0
         below: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(responses):
             below = [seq for seq in responses if seq < acked_below]
@@ -172,11 +172,11 @@ class Sessions:
         seq, acked_below = item.seq, item.acked_below
         if acked_below > session.acked_below:
             self._acknowledge(session, acked_below)
-        response = session.answers.get(seq)
+        response = session.responses.get(seq)
         if response is None:
             if seq < session.acked_below:
                 response = _STALE if seq > 0 else _BAD_SEQUENCE
-            elif len(session.answers) >= RESPONSES_MAX or session.size_bytes >= RESPONSES_BYTES_MAX:
+            elif len(session.responses) >= RESPONSES_MAX or session.size_bytes >= RESPONSES_BYTES_MAX:
                 response = _FULL
             elif has_share and not self._response_bytes.allows(ALL_RESPONSES_BYTES_MAX, owner):
                 response = _SHARE_FULL
@@ -188,7 +188,7 @@ class Sessions:
     def settle(self, session: Session, item: BatchItem, response: bytes) -> None:
         """Keep the response of an admitted request that was executed."""
         seq = item.seq
-        session.answers[seq] = response
+        session.responses[seq] = response
         session.size_bytes += len(response)
         self._response_bytes.add(session.owner, len(response) + _RESPONSE_OVERHEAD_BYTES)
         self._outcomes += (session.id, seq, item.acked_below, response)
@@ -262,7 +262,7 @@ class Sessions:
             del unwritten[session_id]
             session = self.by_id[session_id]
             session.unwritten = False
-            whole = SessionRecord(FORMAT, index, session.last_ms, session.acked_below, session.answers, session.owner)
+            whole = SessionRecord(FORMAT, index, session.last_ms, session.acked_below, session.responses, session.owner)
             batch.put(SESSION + pack_u64(session_id), layout.encode(whole))
             written += 1
             size_bytes += session.size_bytes
@@ -283,7 +283,7 @@ class Sessions:
     def observable(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
         """Return all that a client could learn of the sessions: (id, last_ms, acked_below, responses), in order."""
         return [
-            (session.id, session.last_ms, session.acked_below, sorted(session.answers.items()))
+            (session.id, session.last_ms, session.acked_below, sorted(session.responses.items()))
             for _, session in sorted(self.by_id.items())
         ]
 
@@ -304,8 +304,8 @@ class Sessions:
             check_format(record.format)
             session = Session(session_id, record.last_ms, record.owner)
             session.acked_below = record.acked_below
-            session.answers = dict(record.answers)
-            session.size_bytes = sum(map(len, session.answers.values()))
+            session.responses = dict(record.answers)
+            session.size_bytes = sum(map(len, session.responses.values()))
             sessions._enter(session)
             covered[session_id] = record.index
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
@@ -337,7 +337,7 @@ class Sessions:
             if acked_below > session.acked_below:
                 session.acknowledge(acked_below)
             if isinstance(response, bytes):
-                session.answers[seq] = response
+                session.responses[seq] = response
                 session.size_bytes += len(response)
         for session_id in record.ended:
             if session_id in self.by_id:

@@ -13,7 +13,7 @@ _admit = Sessions.admit
 def _admit_anew(self: Sessions, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
     session = self.by_id.get(item.session)
     if session is not None:
-        session.answers.pop(item.seq, None)
+        session.responses.pop(item.seq, None)
     return _admit(self, item, owner, has_share)
 
 

@@ -1,1 +1,1 @@
-"""The commands that the gateway does not just pass on to the store. Each module registers its own with `handler`."""
+"""The commands that the gateway does not just forward. Each module registers its own: `client.py` is an example."""

@@ -23,7 +23,7 @@ mutant = catalogue.mutant
 @mutant("X1")
 def repeated_requests_run_again(patches: Patches) -> None:
     """The state machine does not check whether it has already applied a request."""
-    patches.rewrite(Sessions, "admit", ("response = session.answers.get(seq)", "response = None"))
+    patches.rewrite(Sessions, "admit", ("response = session.responses.get(seq)", "response = None"))
 
 
 @mutant("X2")
@@ -42,7 +42,7 @@ def stale_requests_run(patches: Patches) -> None:
 @mutant("X3")
 def responses_are_lost_at_a_restart(patches: Patches) -> None:
     """After a restart the sessions are there, but not the responses to their requests."""
-    patches.rewrite(Sessions, "load", ("session.answers = dict(record.answers)", "session.answers = {}"))
+    patches.rewrite(Sessions, "load", ("session.responses = dict(record.answers)", "session.responses = {}"))
     patches.rewrite(Sessions, "_replay", ("if isinstance(response, bytes):", "if False:"))
 
 
