@@ -308,7 +308,7 @@ def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
         return asyncio.gather(*[one.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for one in costly])
 
     assert cluster.kept(lambda: other.run((b"SET", b"k", b"v")), list_channels) > 1 / 3
-    metrics = gateway._probes.answer(b"GET /metrics HTTP/1.1").decode()
+    metrics = gateway._probes.respond(b"GET /metrics HTTP/1.1").decode()
     assert 'kvstore_key_held_seconds_total{key="other"} 0.0\n' in metrics
     assert 'kvstore_key_held_seconds_total{key="reader"} 0.0\n' not in metrics
 

@@ -57,7 +57,7 @@ def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
     bench = Bench(RocksStorage if request.param == "rocksdb" else MemoryDisk().open, str(tmp_path / "state"))
     yield bench
     bench.exports.stop()
-    bench.common.machine.close()
+    bench.machine.close()
 
 
 def test_an_export_shows_the_moment_when_it_began(bench: Bench) -> None:
@@ -108,8 +108,8 @@ def test_an_installed_snapshot_ends_exports(bench: Bench, tmp_path: Path) -> Non
     """The storage below them has been closed, so nothing may refer to it any more."""
     first = bench.read()
     checkpoint = str(tmp_path / "checkpoint")
-    bench.common.machine.checkpoint(checkpoint)
-    bench.common.machine.restore(checkpoint)
+    bench.machine.checkpoint(checkpoint)
+    bench.machine.restore(checkpoint)
     with pytest.raises(Refused) as caught:
         bench.read(first.export, 1)
     assert caught.value.code == "export_ended"
@@ -121,7 +121,7 @@ def test_a_failing_disk_ends_an_export_with_an_error(bench: Bench, monkeypatch: 
         yield from pairs[:6]
         raise StorageFailed(errno.EIO, "the disk is broken")
 
-    pairs = list(bench.common.machine._records.scan(b"", b""))
+    pairs = list(bench.machine._records.scan(b"", b""))
     monkeypatch.setattr("kvstore.state.mvcc.Records.scan", scan)
     first = bench.read()
     with pytest.raises(StorageFailed):

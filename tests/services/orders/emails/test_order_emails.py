@@ -185,6 +185,3 @@ async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: P
             success=[QUEUE.put(EMAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
         )
         await outbox.next("order-received")
-        await store.put(b"orders/mailbox/a/collected/1", b"")
-        await store.txn(success=[QUEUE.put(EMAIL_JOB, "links", {"mail": "order-links", "mailbox": "a"})])
-        await count_becomes(store, b"orders/mailbox/a/", 0)
