@@ -172,6 +172,9 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         )
         shop.add("orders", ServiceProcess("orders", store, path, *of_orders, port=orders_port))
         shop.add("worker", WorkerProcess(store, path))
+        if checkout:  # it has the former name of this option
+            users = shop.services["users"]
+            users.command = [word.replace("--email-directory", "--mail-directory") for word in users.command]
         return shop
 
     async def records_of(kv: kvstore.Client) -> dict[bytes, bytes]:
