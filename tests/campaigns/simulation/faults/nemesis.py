@@ -822,7 +822,7 @@ class Nemesis:
             def answered(answer: codec.ServerFrame) -> None:
                 reply(answer)
                 if isinstance(answer, codec.Answer) or getattr(answer, "code", "") == "outcome_unknown":
-                    kept.append((write, SimpleNamespace(actor=actor)))
+                    kept.append((write, SimpleNamespace(actor=actor, congested=False)))
                     if len(kept) > KEPT_REQUESTS:
                         del kept[self.chance.randrange(KEPT_REQUESTS)]
 
