@@ -153,7 +153,7 @@ class Campaign(ABC, Generic[OptionsT]):
             for meta in getattr(field.type, "__metadata__", ()):
                 flag = f"--{field.name.replace('_', '-')}"
                 parser.add_argument(flag, type=type(field.default), default=field.default, help=meta.description)
-        out = Path("build", package.removeprefix("tests.").replace("_", "-"))
+        out = Path("build", package.removeprefix("tests.campaigns.").replace("_", "-"))
         parser.add_argument("--out", type=Path, default=out, help="the directory of the report")
         arguments = sys.argv[1:] if arguments is None else arguments
         given = vars(parser.parse_args(arguments))
