@@ -47,12 +47,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--workers", type=between(1, 64), default=1, help="processes that do the jobs (default: 1)")
     add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
     add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
-    add("--priced", action="store_true", help="each sale has tax, shipping costs and a coupon")
-    add("--documents", action="store_true", help="each sale has an invoice and two emails")
+    add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice and emails, as the peers do")
+    add("--priced", action="store_true", help="with --bare: each sale still has tax, shipping costs and a coupon")
+    add("--documents", action="store_true", help="with --bare: each sale still has an invoice and two emails")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and alternately with it each option by itself")
-    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"also measure some of {','.join(peer.SYSTEMS)}")
+    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: also {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
     add(
         "--buyers", type=between(1, 10_000),
@@ -66,15 +67,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
-    """Return what the options ask to measure. The others are compared with the first."""
+    """Return what the options ask to measure. The others are compared with the first. Raises BenchError."""
+    if options.peers and not options.bare:
+        raise BenchError("a peer has no tax, invoices or emails, so it would do less than our shop: add --bare")
     plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
+    plain = replace(plain, is_priced=not options.bare, has_documents=not options.bare)
     asked = {
         f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
         "two requests": {"two_requests": options.two_requests},
         "polling": {"polls": options.poll},
-        "tax, shipping and a coupon": {"is_priced": options.priced},
-        "invoices and emails": {"has_documents": options.documents},
+        "tax, shipping and a coupon": {"is_priced": options.priced or plain.is_priced},
+        "invoices and emails": {"has_documents": options.documents or plain.has_documents},
         f"after {options.aged:,} sales": {"aged": options.aged},
     }
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}
@@ -102,6 +106,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         left_out = "; ".join(f"{count:,} {why}" for why, count in demand.left_out.items()) or "none"
         say(f"{len(demand.orders):,} orders of {len(demand.products):,} products. Invoices left out: {left_out}")
     chosen = variants(options, len(demand.orders) if demand.is_real else 0)
+    if not options.bare:
+        say("Each sale has tax, shipping costs, a coupon, an invoice and emails. --bare leaves them out.")
     rounds = (1 if demand.is_real else 3) if options.rounds is None else options.rounds
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
@@ -150,7 +156,7 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
 
 
 def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]) -> None:
-    """Make the directory of a shop and its provider after this many sales. It appears only when it is complete."""
+    """Make the directory of a shop and its provider after this many bare sales. It appears only when complete."""
     aged.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=aged.parent) as name:
         data = Path(name, "data")

@@ -84,7 +84,8 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
     write_json(files["http"], http.run(services, console), console)
     parser = argparse.ArgumentParser()
     sale.add_arguments(parser)
-    sales = parser.parse_args(["--peers", "fastapi,fastapi-replicated"] if "fastapi" in options.peers else [])
+    peers = "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
+    sales = parser.parse_args(["--bare", "--peers", peers])  # the README's table sets these sales beside the peers'
     vars(sales).update(rounds=stores.rounds, window=window_s, scratch=options.scratch, json=files["sale"])
     sale.run(sales, console)
     write_json(files["load"], tail.over_load(writes, window_s, console), console)

@@ -97,14 +97,28 @@ def test_each_invoice_of_a_replay_is_ordered_or_counted_as_left_out(tmp_path: Pa
         orders.read(tmp_path / "other.csv", 2)
 
 
+def variants(line: str) -> list[command.Variant]:
+    parser = argparse.ArgumentParser()
+    command.add_arguments(parser)
+    return command.variants(parser.parse_args(line.split()))
+
+
 def test_options_change_one_shop_or_each_makes_its_own() -> None:
     def shops(line: str) -> list[tuple[int, int]]:
-        parser = argparse.ArgumentParser()
-        command.add_arguments(parser)
-        return [(one.run.provider_ms, one.run.workers) for one in command.variants(parser.parse_args(line.split()))]
+        return [(one.run.provider_ms, one.run.workers) for one in variants(line)]
 
     assert shops("--provider-ms 300 --workers 4") == [(300, 4)]
     assert shops("--provider-ms 300 --workers 4 --each") == [(0, 1), (300, 1), (0, 4)]
+
+
+def test_a_sale_has_tax_and_documents_unless_it_is_bare_and_only_a_bare_one_has_peers() -> None:
+    def shops(line: str) -> list[tuple[bool, bool]]:
+        return [(one.run.is_priced, one.run.has_documents) for one in variants(line)]
+
+    assert shops("") == shops("--each --priced") == [(True, True)]
+    assert shops("--bare --each --documents") == [(False, False), (False, True)]
+    with pytest.raises(BenchError, match="add --bare"):
+        shops("--peers fastapi")
 
 
 def test_a_ratio_compares_with_the_first_shop_of_the_same_round() -> None:
