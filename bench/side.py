@@ -23,6 +23,7 @@ from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
 from bench.sale.shop import OurShop
 from bench.store import load, workloads
+from bench.visit import measure as visit
 from bench.web.shop import OurService
 from bench.web.websystem import Workload
 from bench.web.wrk import Wrk
@@ -49,6 +50,8 @@ def _measure(workload: str, connections: int, warmup_s: float, window_s: float, 
         run = msgspec.structs.replace(run, **dict.fromkeys(_SALES[workload], True))
         measured = measure.measure(OurShop(), run, orders.made_up(), scratch, print)
         return msgspec.structs.replace(measured, workload=workload)
+    if workload == visit.WORKLOAD:
+        return visit.measure(visit.Run(visitors=connections, warmup_s=warmup_s, window_s=window_s), scratch, print)
     if workload in list(Workload):
         options = http.Options(peers=(), rounds=1, users=USERS, warmup_s=warmup_s, window_s=window_s)
         [one] = _rounds([OurService("kvstore", Workload(workload))], options, Wrk("wrk"), scratch, Console(quiet=True))

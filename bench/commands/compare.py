@@ -31,6 +31,7 @@ from bench.peers.web.fastapi import FastApi
 from bench.sale import measure as sale
 from bench.store.load import Point
 from bench.store.workloads import Kind
+from bench.visit import measure as visit
 from bench.web import people
 from bench.web.websystem import Workload
 from bench.web.wrk import Wrk
@@ -48,13 +49,14 @@ _WORKLOADS = {
     "sale": (sale.WORKLOAD, sale.BUYERS, ""),
     "sale-priced": (PRICED_SALES, sale.BUYERS, ""),
     "sale-documents": (SALES_WITH_DOCUMENTS, sale.BUYERS, ""),
+    "visit": (visit.WORKLOAD, visit.VISITORS, ""),
     "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
     "put": (Kind.PUT, 1, "etcd"),
     "get": (Kind.GET, 64, ""),
 }
-_USUAL = [name for name in _WORKLOADS if not name.startswith("sale-")]
+_USUAL = [name for name in _WORKLOADS if not name.startswith("sale-") and name != "visit"]
 # One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
 _HANGS_S = 300.0
 
@@ -131,7 +133,8 @@ def _figures(one: Measurement) -> dict[str, float]:
     if "leader" in cpu_us:
         cpu_us["leader + followers"] = cpu_us["leader"] + cpu_us["followers"]
     named = {f"CPU µs, {part}": used for part, used in cpu_us.items()}
-    return {"per second": one.per_second, "p50 ms": one.p50_ms or 0.0, **named}
+    medians = {f"p50 ms, {kind}": p50 for kind, (p50, _) in one.latencies_ms.items()}
+    return {"per second": one.per_second, "p50 ms": one.p50_ms or 0.0, **medians, **named}
 
 
 def spread(values: Sequence[float]) -> str:

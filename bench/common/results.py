@@ -34,6 +34,8 @@ class Measurement(Struct, frozen=True, kw_only=True):
     p50_ms: float | None = None
     p99_ms: float | None = None
     p999_ms: float | None = None
+    # The p50 and the p99 of each kind of request, if the workload has several kinds.
+    latencies_ms: dict[str, tuple[float, float]] = {}
     # By process: "leader", "followers", "generator" and others. Empty if the processes are not ours.
     cpu_us_per_op: dict[str, float] = {}
     # The cores that other processes on this machine used meanwhile. Above a few hundredths, the figure is too low.

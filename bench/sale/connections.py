@@ -21,8 +21,8 @@ class Connections:
     def __init__(self, port: int, count: int) -> None:
         self.repeated = Counter[str]()  # requests that were retried, by the code of the problem
         self._port = port
-        self._all = [_Connection() for _ in range(count)]
-        self._free: asyncio.Queue[_Connection] = asyncio.Queue()
+        self._all = [Connection() for _ in range(count)]
+        self._free: asyncio.Queue[Connection] = asyncio.Queue()
         for connection in self._all:
             self._free.put_nowait(connection)
 
@@ -47,7 +47,7 @@ class Connections:
             try:
                 if connection.transport is None:
                     await connection.open(self._port)
-                status, response = await connection.ask(b"%b\r\n%b" % (request, body))
+                status, _, response = await connection.ask(b"%b\r\n%b" % (request, body))
             except OSError as error:
                 raise BenchError(f"{line.decode()}: {error}") from None
             self._free.put_nowait(connection)
@@ -62,27 +62,31 @@ class Connections:
 
     def close(self) -> None:
         for connection in self._all:
-            if connection.transport is not None:
-                connection.transport.abort()
+            connection.close()
 
 
-class _Connection(asyncio.Protocol):
+class Connection(asyncio.Protocol):
     """Has one request at a time. It reads only responses with a Content-Length."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
         self._received = b""
-        self._answer: asyncio.Future[tuple[int, bytes]] | None = None
+        self._answer: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
     async def open(self, port: int) -> None:
         await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port)
 
-    def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
+    def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
+        """Send a request, and return the status, the head and the body of its response. Raises ConnectionError."""
         if self.transport is None:
             raise ConnectionError("the server closed the connection")
         self._answer = asyncio.get_running_loop().create_future()
         self.transport.write(request)
         return self._answer
+
+    def close(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -97,7 +101,7 @@ class _Connection(asyncio.Protocol):
             self._answer.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
-            self._answer.set_result((int(head[9:12]), body))
+            self._answer.set_result((int(head[9:12]), head, body))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None

@@ -11,8 +11,8 @@ import itertools
 import secrets
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, closing
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -24,7 +24,7 @@ from bench.common.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
-from bench.sale.system import COUPON, SaleSystem, Setup, WithDocuments
+from bench.sale.system import COUPON, Product, SaleSystem, Setup, WithDocuments
 from services.shared.events.signatures import new_secret
 from services.shared.http.connections import raise_descriptor_limit
 from services.users.authentication.signing_keys import KeyRing
@@ -62,19 +62,21 @@ class Run(Struct, frozen=True, kw_only=True):
     is_audited: bool = True
 
 
-class _Webhooks(Struct, frozen=True):
+class Webhooks(Struct, frozen=True):
     waiting: int
     delivered: int = 0
     failed_attempts: int = 0
 
 
 class _Counts(Struct, frozen=True):
-    webhooks: _Webhooks
+    webhooks: Webhooks
 
 
-def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
-    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
-    something."""
+@contextmanager
+def running(
+    system: SaleSystem, run: Run, products: Sequence[Product], directory: Path
+) -> Iterator[tuple[Setup, SandboxProcess]]:
+    """Start a shop and its provider, and stop them at the end. Raises BenchError or ProcessError."""
     raise_descriptor_limit()
     port, provider_port = free_ports(2)
     provider = SandboxProcess(directory, orders_port=port, port=provider_port)
@@ -83,7 +85,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         directory=directory / "shop",
         port=port,
         ring=KeyRing.new(),
-        products=demand.products,
+        products=products,
         provider_url=provider.url,
         workers=run.workers,
         is_priced=run.is_priced,
@@ -97,6 +99,24 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         stack.callback(system.stop)
         system.start(setup)
         provider.wait_for_port(provider_port, _PROVIDER_START_S)
+        yield setup, provider
+
+
+def provider_key(setup: Setup) -> bytes:
+    """Return the header for requests to the provider."""
+    return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
+
+
+async def count_webhooks(provider: Connections, key: bytes) -> Webhooks:
+    """Return the provider's counts of its webhooks. Raises BenchError."""
+    counts = await asyncio.wait_for(provider.send(b"GET /control/counts", key), _HANGS_S)
+    return msgspec.json.decode(counts, type=_Counts).webhooks
+
+
+def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
+    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
+    something."""
+    with running(system, run, demand.products, directory) as (setup, provider):
 
         def cpu_seconds() -> dict[str, float]:
             others = {"provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
@@ -107,7 +127,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
                 backlog = None
                 if run.has_documents and isinstance(system, WithDocuments):
                     backlog = await watching.enter_async_context(system.backlog())
-                return await _Load(setup, provider_port, run, demand, say, backlog).run(cpu_seconds)
+                return await _Load(setup, provider.port, run, demand, say, backlog).run(cpu_seconds)
 
         try:
             measured, sales = uvloop.run(load())
@@ -136,7 +156,7 @@ class _Load:
         self._say = say
         self._shop = Connections(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
         self._provider = Connections(provider_port, 1)
-        self._provider_key = f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
+        self._provider_key = provider_key(setup)
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
         self._buyers = Buyers(
             self._shop,
@@ -152,7 +172,7 @@ class _Load:
             self._buyers.authorization(order.customer)
         self._buying: list[asyncio.Task[None]] = []
         self._failures: list[BaseException] = []
-        self._webhooks = _Webhooks(0)
+        self._webhooks = Webhooks(0)
         self._ticks = self._held_ticks = 0
         self._said_s = time.monotonic()
 
@@ -219,8 +239,7 @@ class _Load:
         progress, progress_s = (0, 0), time.monotonic()
         while True:
             await asyncio.sleep(_TICK_S)
-            counts = await asyncio.wait_for(self._provider.send(b"GET /control/counts", self._provider_key), _HANGS_S)
-            self._webhooks = msgspec.json.decode(counts, type=_Counts).webhooks
+            self._webhooks = await count_webhooks(self._provider, self._provider_key)
             if self._failures:
                 raise self._failures[0]
             self._ticks += 1

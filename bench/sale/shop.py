@@ -12,7 +12,7 @@ import os
 import secrets
 import smtplib
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import quote
 
@@ -29,6 +29,7 @@ from demo.seed.prices import INVOICING
 from services.admin.access_keys import give_access
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
+from services.contracts.catalogue.products import escaped
 from services.orders.records.invoices import WAITING
 from services.orders.records.orders import decode_order
 from services.shared.auth.public_keys import COPY_KEY
@@ -86,13 +87,7 @@ class OurShop:
         cluster.url = self._url(ADMIN)
         if setup.has_documents:
             self._start_email_server()
-        self._start_programs()
-        if is_new:
-            asyncio.run(self._put_products())
-        if setup.is_priced:
-            asyncio.run(self._put_prices())
-        if setup.has_documents:
-            asyncio.run(self._put_invoicing())
+        self._open(is_new)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         programs = {role: [one.pid for one in processes] for role, processes in self._roles.items()}
@@ -134,19 +129,31 @@ class OurShop:
         secret_file = quote(str(self._setup.directory / "access" / key))
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
-    def _start_programs(self) -> None:
+    def _open(self, is_new: bool) -> None:
+        """Start the programs on the running store, and give the shop its products and settings."""
+        self._start_programs("--users-url=")
+        if is_new:
+            asyncio.run(self._put_products())
+        if self._setup.is_priced:
+            asyncio.run(self._put_prices())
+        if self._setup.has_documents:
+            asyncio.run(self._put_invoicing())
+
+    def _start_programs(self, *of_orders: str) -> Shop:
+        """Start the workers, and the order service with these further options."""
         setup = self._setup
         variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
         shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
         self._ends.callback(shop.stop)
         # Few customers place all orders. So they get no daily limit, and may have many cards open at once.
-        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", "--users-url="]
+        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", *of_orders]
         service = ServiceProcess("orders", self._url("orders"), setup.directory, *options, port=setup.port)
         self._roles |= {"orders": [shop.add("orders", service)], "worker": []}
         for name in (f"worker-{number}" for number in range(setup.workers)):
             worker = WorkerProcess(self._url("worker"), setup.directory, name=name)
             self._roles["worker"].append(shop.add(name, worker))
         asyncio.run(shop.start(*shop.services))
+        return shop
 
     def _start_email_server(self) -> None:
         """Start an SMTP server that takes each email and drops it, and name it in the environment of the shop."""
@@ -200,16 +207,26 @@ class OurShop:
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""
         staff = self._staff()
-        received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
         async def put(product: Product) -> None:
-            path, key = f"/v1/products/{product.sku}".encode(), secrets.token_hex(16).encode()
             body = {"name": product.name, "price": product.price, "currency": CURRENCY}
-            await service.send(b"PUT %b" % path, staff, msgspec.json.encode(body))
-            await service.send(b"POST %b/stock" % path, b"%bIdempotency-Key: %b\r\n" % (staff, key), received)
+            await service.send(f"PUT /v1/products/{product.sku}".encode(), staff, msgspec.json.encode(body))
 
         with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
             await asyncio.gather(*map(put, self._setup.products))
+        await self._receive([product.sku for product in self._setup.products])
+
+    async def _receive(self, skus: Iterable[str]) -> None:
+        """Add so much stock that no run sells it out."""
+        staff = self._staff()
+        received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
+
+        async def receive(sku: str) -> None:
+            headers = b"%bIdempotency-Key: %b\r\n" % (staff, secrets.token_hex(16).encode())
+            await service.send(f"POST /v1/products/{escaped(sku)}/stock".encode(), headers, received)
+
+        with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
+            await asyncio.gather(*map(receive, skus))
 
 
 async def count_paid(store: kvstore.Client) -> int:

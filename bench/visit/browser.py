@@ -1,0 +1,166 @@
+"""As much of a browser as a visit needs: cookies, redirects, forms, and a cache for images and stylesheets.
+
+It knows nothing of our shop. It sends only the cookies that it got and the fields that a form has. So it keeps working
+when the pages change what they remember about a visitor. It runs no scripts.
+"""
+
+from __future__ import annotations
+
+import gzip
+import re
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from html import escape, unescape
+from html.parser import HTMLParser
+from urllib.parse import urlencode, urljoin
+
+from bench.common.results import BenchError
+from bench.sale.connections import Connection
+
+IMAGE, STYLESHEET = "image", "stylesheet"
+_FILES = {
+    IMAGE: re.compile(rb'<img [^>]*?src="(/[^"]+)"'),
+    STYLESHEET: re.compile(rb'<link rel="stylesheet"[^>]*? href="(/[^"]+)"'),
+}
+_TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-type: text/css"}
+_MAY_BE_KEPT = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
+_COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
+_LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
+_FORM = re.compile(rb"<form\b.*?</form>", re.DOTALL)
+_REDIRECTS_MAX = 5  # a form needs one, and the renewal of a session one more
+
+
+class Browser:
+    """One visitor, behind a proxy that names the visitor's `address`. `page` is the HTML that it shows.
+
+    It adds the latency of each step, in seconds, to `latencies`. All methods raise BenchError."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        port: int,
+        address: str,
+        cookies: dict[bytes, bytes],
+        latencies: defaultdict[str, list[float]],
+    ) -> None:
+        self.page, self.path = b"", "/"
+        self._connection, self._port, self._cookies, self._latencies = connection, port, cookies, latencies
+        self._origin = f"http://127.0.0.1:{port}"
+        self._headers = (
+            f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
+        )
+        self._cache: set[bytes] = set()
+
+    async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
+        """Get a page, or post a form to it. Follow redirects, and then fetch the files that the cache lacks."""
+        begun_s = time.perf_counter()
+        for _ in range(_REDIRECTS_MAX):
+            status, head, body = await self._request(path, "text/html", form)
+            if not (location := _LOCATION.search(head)):
+                break
+            path, form = self._resolved(path, location[1].decode()), form if status == 307 else None
+        self._latencies[kind].append(time.perf_counter() - begun_s)
+        self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
+        if status != 200:
+            raise self._failure(f"got the status {status}")
+        for file_kind, pattern in _FILES.items():
+            for file in pattern.findall(self.page):
+                if file not in self._cache:
+                    await self._fetch(file_kind, file)
+
+    async def follow(self, kind: str, text: str) -> None:
+        """Open the first link that has this text."""
+        link = re.search(rb'<a href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
+        if link is None:
+            raise self._failure(f"has no link {text!r}")
+        await self.open(kind, self._resolved(self.path, unescape(link[1].decode())))
+
+    async def press(self, kind: str, button: str, typed: Mapping[str, str] = {}, page: bytes = b"") -> None:
+        """Send the form whose button begins with this text. `page` is an earlier page, to which the visitor goes
+        back."""
+        label = re.compile(rb"<button\b[^>]*>\s*%b" % re.escape(button.encode()))
+        for html in _FORM.findall(page or self.page):
+            if pressed := label.search(html):
+                form = _Form(html.decode(), pressed[0].decode())
+                break
+        else:
+            raise self._failure(f"has no button {button!r}")
+        if missing := typed.keys() - form.fields.keys():
+            raise self._failure(f"has no fields {sorted(missing)}")
+        path, fields = self._resolved(self.path, form.action), urlencode({**form.fields, **typed})
+        if form.is_post:
+            await self.open(kind, path, fields.encode())
+        else:
+            await self.open(kind, f"{path.partition('?')[0]}?{fields}")
+
+    def expect(self, text: bytes, is_shown: bool = True) -> None:
+        """Check that the page has this HTML, or that it lacks it."""
+        if (text in self.page) != is_shown:
+            raise self._failure(f"{'lacks' if is_shown else 'has'} {text.decode()!r}")
+
+    def _failure(self, what: str) -> BenchError:
+        text = re.sub(rb"(<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")
+        return BenchError(f"{self.path} {what}. It says: {text[:600]}")
+
+    def _resolved(self, base: str, link: str) -> str:
+        return urljoin(base, link).removeprefix(self._origin)
+
+    async def _fetch(self, kind: str, file: bytes) -> None:
+        begun_s = time.perf_counter()
+        status, head, body = await self._request(unescape(file.decode()), "*/*", None)
+        self._latencies[kind].append(time.perf_counter() - begun_s)
+        head = head.lower()
+        if status != 200 or not body or _TYPES[kind] not in head:
+            raise BenchError(f"{file.decode()} is no {kind}: {head[:400]!r}")
+        if _MAY_BE_KEPT.search(head):
+            self._cache.add(file)
+
+    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        line = f"{'GET' if form is None else 'POST'} {path}"
+        site = "same-origin" if self.page else "none"
+        request = f"{line} HTTP/1.1\r\n{self._headers}Accept: {accept}\r\nSec-Fetch-Site: {site}\r\n".encode()
+        if self._cookies:
+            request += b"Cookie: %b\r\n" % b"; ".join(map(b"=".join, self._cookies.items()))
+        if form is not None:
+            request += f"Origin: {self._origin}\r\nContent-Length: {len(form)}\r\n".encode()
+            request += b"Content-Type: application/x-www-form-urlencoded\r\n"
+        try:
+            if self._connection.transport is None:
+                await self._connection.open(self._port)
+            status, head, body = await self._connection.ask(b"%b\r\n%b" % (request, form or b""))
+        except OSError as error:
+            raise BenchError(f"{line}: {error}") from None
+        for name, value, attributes in _COOKIE.findall(head):
+            self._cookies[name] = value
+            if b"max-age=0" in attributes.lower():
+                del self._cookies[name]
+        return status, head, body
+
+
+class _Form(HTMLParser):
+    """The fields that a form sends if nothing is typed. `button` is the tag of the button that is pressed."""
+
+    def __init__(self, html: str, button: str) -> None:
+        super().__init__()
+        self.fields: dict[str, str] = {}
+        self.action, self.is_post = "", False
+        self._button, self._select = button, ""
+        self.feed(html)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        given = {name: value or "" for name, value in attrs}
+        name, value = given.get("name", ""), given.get("value", "")
+        if tag == "form":
+            self.action, self.is_post = given.get("action", ""), given.get("method", "").lower() == "post"
+        elif tag == "select":
+            self._select = name
+        elif tag == "option" and ("selected" in given or self._select not in self.fields):
+            self.fields[self._select] = value
+        elif not name or "disabled" in given:
+            return
+        elif given.get("type") in ("radio", "checkbox"):
+            if "checked" in given:
+                self.fields[name] = value or "on"
+        elif tag != "button" or self._button.startswith(self.get_starttag_text() or ""):
+            self.fields[name] = value

@@ -1,0 +1,21 @@
+"""An extension of the pages that offers one test card at the checkout. The demo's extension also changes each page."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import kvstore
+from demo.sandbox.adapter import CARD
+from services.pages.extension import Extension
+from services.pages.visitor.visit import Site, TestCard
+
+
+def open_extension(store: kvstore.Client, site: Site) -> Extension:
+    return Extension(
+        pages=(),
+        overrides=Path(__file__).parent,  # it has no templates
+        test_cards={CARD.name: [TestCard("tok_ok", "4242", "Pays at once")]},
+        admit=lambda _: None,
+        close=lambda: asyncio.sleep(0),
+    )

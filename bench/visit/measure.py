@@ -1,0 +1,158 @@
+"""One run: start the shop, let the visitors come, audit the shop, and stop it.
+
+The measurement begins with an idle shop. It ends when each visit is complete, and the last webhook, invoice and email
+are done. So no work can hide in a backlog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import uvloop
+from msgspec import Struct
+
+from bench.common import machine
+from bench.common.results import BenchError, Measurement, percentile
+from bench.sale import measure as sale
+from bench.sale.connections import Connection, Connections
+from bench.visit.browser import IMAGE, STYLESHEET, Browser
+from bench.visit.shop import ShopWithPages
+from bench.visit.visitors import MIX, PASSWORD, SEED, Catalogue, plan, sign_in, visit
+from demo.seed.people import user
+
+WORKLOAD = "visits"
+VISITORS = 32  # they never pause, so a few keep all processes busy. More only wait longer
+_HANGS_S = 120.0  # a visit takes a few seconds, and the work after the last one less
+_TICK_S = 0.02  # it adds less than 1 % to the shortest usual window
+_ADDRESSES = IPv4Address("198.18.0.1")  # reserved for benchmarks (RFC 2544)
+_NETWORKS = 512  # of 256 addresses each, in that range
+
+
+class Run(Struct, frozen=True, kw_only=True):
+    """New visits begin until `window_s` has passed and `visits_min` have begun. By default, each kind is among them."""
+
+    products: int = 3000
+    visitors: int = VISITORS
+    warmup_s: float = 5.0
+    window_s: float = 30.0
+    visits_min: int = MIX
+
+
+def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measurement:
+    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
+    something."""
+    catalogue, begun_s = Catalogue(run.products), time.monotonic()
+    shop = ShopWithPages(catalogue, customers=run.visitors)
+    with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
+        say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
+        load = _Load(run, catalogue, shop.port, say)
+
+        def cpu_seconds() -> dict[str, float]:
+            return {**shop.cpu_seconds(), "provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
+
+        async def until_idle() -> None:
+            with closing(Connections(provider.port, 1)) as control:
+                async with shop.backlog() as backlog:
+                    while True:  # other processes do this work, so there is no event to wait for
+                        webhooks = await sale.count_webhooks(control, sale.provider_key(setup))
+                        if not (webhooks.waiting or await backlog()):
+                            return
+                        await asyncio.sleep(_TICK_S)
+
+        try:
+            measured = uvloop.run(load.run(cpu_seconds, until_idle))
+        finally:  # if a process has ended, that is the better message
+            provider.check()
+            shop.check()
+        say(f"the audit is clean: {shop.audit(load.sales)}")
+        return measured
+
+
+class _Load:
+    """The visitors of one run. `sales` counts their orders, also those of the warm-up."""
+
+    def __init__(self, run: Run, catalogue: Catalogue, port: int, say: Callable[[str], None]) -> None:
+        self.sales = 0
+        self._run, self._catalogue, self._port, self._say = run, catalogue, port, say
+        self._connections = [Connection() for _ in range(run.visitors)]
+        # Each connection has the cookies of one account, so no two visits use an account at the same time.
+        self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
+        self._latencies = defaultdict[str, list[float]](list)
+
+    async def run(
+        self, cpu_seconds: Callable[[], dict[str, float]], until_idle: Callable[[], Awaitable[None]]
+    ) -> Measurement:
+        try:
+            for place, cookies in enumerate(self._accounts):
+                email = user(SEED, place + 1, PASSWORD).account.email
+                await _in_time("a sign-in", sign_in(self._browser(place, place, cookies), email))
+            # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
+            await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
+            await _in_time("the work after the visits", until_idle())
+            self._latencies.clear()
+            before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+            visits = await self._visits(0, self._run.window_s, self._run.visits_min)
+            await _in_time("the work after the visits", until_idle())
+        finally:
+            for connection in self._connections:
+                connection.close()
+        used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
+        busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - begun_s
+        kinds = {kind: sorted(some) for kind, some in self._latencies.items()}
+        pages = sorted(one for kind, some in kinds.items() if kind not in (IMAGE, STYLESHEET) for one in some)
+        self._say(
+            f"{visits:,} visits in {seconds:.1f} s on {sum(used.values()) / seconds:.2f} cores; for each "
+            f"{len(pages) / visits:.1f} pages and {len(kinds[IMAGE]) / visits:.1f} images"
+        )
+        return Measurement(
+            system="",
+            workload=WORKLOAD,
+            connections=self._run.visitors,
+            seconds=seconds,
+            operations=visits,
+            per_second=visits / seconds,
+            p50_ms=percentile(pages, 0.5) * 1000,
+            p99_ms=percentile(pages, 0.99) * 1000,
+            latencies_ms={
+                kind: (percentile(some, 0.5) * 1000, percentile(some, 0.99) * 1000) for kind, some in kinds.items()
+            },
+            cpu_us_per_op={role: spent * 1e6 / visits for role, spent in used.items()},
+            others_cores=max(0.0, busy - sum(used.values())) / seconds,
+        )
+
+    async def _visits(self, first: int, seconds: float, count_min: int) -> int:
+        """Make visits from the number `first` on, and return their count when all are complete."""
+        count, end_s = 0, time.monotonic() + seconds
+
+        async def one_after_another(place: int) -> None:
+            nonlocal count
+            while count < count_min or time.monotonic() < end_s:
+                kind, count = plan(first + count), count + 1
+                browser = self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {})
+                await _in_time("a visit", visit(browser, self._catalogue, kind))
+                self.sales += kind.buys
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for place in range(self._run.visitors):
+                    group.create_task(one_after_another(place))
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None  # the other visits were cancelled
+        return count
+
+    def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Browser:
+        address = _ADDRESSES + 256 * (number % _NETWORKS)
+        return Browser(self._connections[place], self._port, str(address), cookies, self._latencies)
+
+
+async def _in_time(what: str, work: Awaitable[None]) -> None:
+    try:
+        await asyncio.wait_for(work, _HANGS_S)
+    except TimeoutError:
+        raise BenchError(f"{what} did not end within {_HANGS_S:.0f} s") from None

@@ -1,0 +1,55 @@
+"""Our shop under `python -m bench visit`: that of `sale`, with the user service, the pages and the seed's catalogue."""
+
+from __future__ import annotations
+
+import asyncio
+
+import kvstore
+from bench.sale.shop import ADMIN, OurShop
+from bench.visit.visitors import PASSWORD, SEED, Catalogue
+from demo.seed.load import load_images, load_prices, load_products, load_users
+from services.admin.access_keys import give_access
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.shop import ServiceProcess
+
+# The load is the proxy of the pages, and the pages are the proxy of the services. So limits count for each visitor.
+_BEHIND_A_PROXY = ("--no-access-log", "--trusted-proxy=127.0.0.1")
+
+
+class ShopWithPages(OurShop):
+    """The pages listen on `port`. The first `customers` accounts of the seed exist."""
+
+    def __init__(self, catalogue: Catalogue, customers: int) -> None:
+        super().__init__()
+        self.port = 0
+        self._catalogue, self._customers = catalogue, customers
+
+    def _open(self, is_new: bool) -> None:
+        setup, (self.port, users_port) = self._setup, free_ports(2)
+        asyncio.run(give_access(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
+        setup.environment["SHOP_URL"] = f"http://127.0.0.1:{self.port}"
+        to_users, to_orders = (
+            f"--users-url=http://127.0.0.1:{users_port}",
+            f"--orders-url=http://127.0.0.1:{setup.port}",
+        )
+        shop = self._start_programs(to_users, *_BEHIND_A_PROXY)
+        asyncio.run(self._fill())
+        # The pages start only now, so that they cannot have cached anything of the empty shop.
+        of_pages = (to_users, "--extension=bench.visit.card:open_extension")
+        for name, port, options in (("users", users_port, ()), ("pages", self.port, of_pages)):
+            arguments = (*_BEHIND_A_PROXY, to_orders, *options)
+            process = ServiceProcess(name, self._url(name), setup.directory, *arguments, port=port)
+            self._roles[name] = [shop.add(name, process)]
+        asyncio.run(shop.start("users", "pages"))
+        asyncio.run(self._register())
+
+    async def _fill(self) -> None:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await load_prices(store)
+            await load_products(store, SEED, self._catalogue.count, lambda _: None)
+            await load_images(store, SEED, self._catalogue.count, lambda _: None)
+        await self._receive(one.sku for one in self._catalogue.bestsellers)
+
+    async def _register(self) -> None:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await load_users(store, SEED, self._customers, PASSWORD, lambda _: None)

@@ -1,0 +1,127 @@
+"""What the visitors do, and what they must see. A visit's number decides all of it, so each run has the same visits."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from urllib.parse import quote
+
+from markupsafe import escape
+from msgspec import Struct
+
+from bench.visit.browser import Browser
+from demo.seed.products import SeedProduct, product
+
+SEED = 1
+PASSWORD = "a visit needs no secret"
+MIX = 100  # visits, after which their kinds repeat
+# Only so many products go into carts, because the seed's stock is small, and more needs a request for each product.
+_BESTSELLERS = 100
+# Ten pages: the home page, a category and its subcategory, two searches, and five products.
+_WAYS_TO_A_PRODUCT = ("category", "link", "search", "link", "search")
+_ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
+_CART_COUNT, _ACCOUNT_LINK, _PAID = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
+_RELOAD_S = 1.0  # the checkout has waited for the payment already, so this is rare
+
+
+class Plan(Struct, frozen=True):
+    """The kind of a visit."""
+
+    number: int
+    is_signed_in: bool
+    has_cart: bool
+    buys: bool
+
+
+def plan(number: int) -> Plan:
+    """Return the kind of a visit. The kinds are spread evenly, so that a short run has the same shares as a long one.
+
+    Of 100 visitors, 20 have a cart and 10 are signed in. Two are both, and one of them is among the 3 buyers."""
+    place = number % MIX
+    return Plan(number, is_signed_in=place % 11 == 0, has_cart=place % 5 == 0, buys=place % 35 == 0)
+
+
+class Catalogue:
+    """Those of the seed's first `count` products that are for sale. The nth most popular is wanted 1/n as often as the
+    first (Zipf's law)."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.products = [one for number in range(1, count + 1) if (one := product(SEED, number)).product.is_active]
+        random.Random(SEED).shuffle(self.products)
+        self.bestsellers = self.products[:_BESTSELLERS]
+        self._weights = list(itertools.accumulate(1 / rank for rank in range(1, len(self.products) + 1)))
+
+    def wanted(self, visit: Plan) -> list[tuple[str, SeedProduct]]:
+        """Return the products that a visitor looks at, each with the way to it. The first may go into the cart."""
+        chance, weights = random.Random(visit.number), self._weights
+        found = chance.choices(self.products, cum_weights=weights, k=len(_WAYS_TO_A_PRODUCT))
+        if visit.has_cart:
+            found[:1] = chance.choices(self.bestsellers, cum_weights=weights[:_BESTSELLERS])
+        return list(zip(_WAYS_TO_A_PRODUCT, found, strict=True))
+
+
+def search_words(wanted: SeedProduct, is_narrow: bool) -> str:
+    """Return a frequent search, such as "Teapot", or a rare one, which also names the series."""
+    series = wanted.product.tags[0]
+    noun = wanted.product.name.partition(f" {series} ")[2]
+    return f"{series} {noun}" if is_narrow else noun
+
+
+async def sign_in(browser: Browser, email: str) -> None:
+    await browser.open("sign in", "/sign-in")
+    await browser.press("sign in", "Sign in", {"email": email, "password": PASSWORD})
+    browser.expect(_ACCOUNT_LINK)
+
+
+async def visit(browser: Browser, catalogue: Catalogue, kind: Plan) -> None:
+    """Make one visit. Raises BenchError if a page is wrong, also if it shows the cart or account of somebody else."""
+    has_cart, searches = False, 0
+
+    def check(*texts: bytes) -> None:
+        for text in texts:
+            browser.expect(text)
+        browser.expect(_CART_COUNT, has_cart)
+        browser.expect(_ACCOUNT_LINK, kind.is_signed_in)
+
+    await browser.open("home", "/")
+    check(b'href="/products/')
+    home = browser.page
+    for way, wanted in catalogue.wanted(kind):
+        if way == "category":
+            for category in wanted.category:
+                await browser.follow(way, category)
+                check(f"<h1>{escape(category)}</h1>".encode(), b'href="/products/')
+        elif way == "search":
+            words, searches = search_words(wanted, is_narrow=searches > 0), searches + 1
+            await browser.press(way, "Search", {"q": words}, page=home)
+            check(f"{escape(words)}”</h1>".encode(), b'href="/products/')
+        await browser.open("product", f"/products/{quote(wanted.product.handle)}")
+        name = escape(wanted.product.name).encode()
+        check(b"<h1>%b</h1>" % name, b"<img ")
+        if kind.has_cart and not has_cart:
+            await browser.press("add to cart", "Add to cart")
+            has_cart = True
+            check(name, _CART_COUNT + b"1<")
+    if kind.buys:
+        await _buy(browser, kind)
+    elif has_cart and kind.is_signed_in:  # a later visit has the same account, and must begin with an empty cart
+        await browser.open("cart", "/cart")
+        await browser.press("cart", "Remove")
+        browser.expect(_CART_COUNT, is_shown=False)
+
+
+async def _buy(browser: Browser, kind: Plan) -> None:
+    await browser.open("cart", "/cart")
+    await browser.press("checkout", "Go to checkout", {"country": "DE"})
+    # A mailbox for each order, because one gets only some emails a day.
+    typed = {**_ADDRESS, "email": f"buyer-{kind.number}@example.com"}
+    if kind.is_signed_in and b'name="address"' in browser.page:
+        typed["address"] = "new"
+    await browser.press("order and pay", "Order and pay", typed)
+    while _PAID not in browser.page:  # `measure.py` ends a visit that hangs
+        browser.expect(b'role="alert"', is_shown=False)
+        await asyncio.sleep(_RELOAD_S)
+        await browser.open("order and pay", browser.path)
+    browser.expect(b"% tax<")
