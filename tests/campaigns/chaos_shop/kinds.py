@@ -19,7 +19,6 @@ from services.contracts.states import OrderState, RefundState
 from services.orders.records.invoices import SUMMARIES, decode_summary
 from services.orders.records.orders import PAYMENTS, decode_order, decode_payment, decode_refund
 from tests.campaigns.chaos_shop.late_money import REFUNDS
-from tests.campaigns.chaos_shop.shop import PROVIDERS
 
 # A shorter campaign counts the kinds too, but may miss some by chance.
 ALL_FROM_MINUTES: Final = 5.0
@@ -33,6 +32,9 @@ _OUTCOMES: Final = {
     "staff accept a late transfer": "(late transfers accepted)",
     "staff release a hold": "(holds released)",
 }
+
+# As the payments store them.
+_PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit", "stripe")
 
 
 async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
@@ -53,7 +55,7 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
         if one.provider_id and one.state is not RefundState.SUCCEEDED
     )
     return {
-        **{f"paid with {name}": sum(one.provider == name for one in taken) for name in (*PROVIDERS, "stripe")},
+        **{f"paid with {name}": sum(one.provider == name for one in taken) for name in _PROVIDERS},
         "Stripe captures later": sum(one.provider == "stripe" and one.capture is CaptureMode.MANUAL for one in taken),
         "a sale to a guest": sum(is_guest(one.user_id) for one in sold),
         "a sale with tax": sum(any(line.tax for line in one.lines) for one in sold),

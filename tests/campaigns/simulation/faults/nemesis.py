@@ -14,7 +14,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection
 from random import Random
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -167,6 +166,15 @@ UNREADABLE: tuple[bytes, ...] = (
 def _is_in_a_header(content: bytes, offset: int) -> bool:
     """Return whether a record of the log seems to begin shortly before this offset."""
     return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
+
+
+class _OldConnection:
+    """The connection on which an old request comes again. A write that only reads needs one."""
+
+    congested = False
+
+    def __init__(self, actor: int) -> None:
+        self.actor = actor
 
 
 class _CutReceivers:
@@ -822,7 +830,7 @@ class Nemesis:
             def answered(answer: codec.ServerFrame) -> None:
                 reply(answer)
                 if isinstance(answer, codec.Answer) or getattr(answer, "code", "") == "outcome_unknown":
-                    kept.append((write, SimpleNamespace(actor=actor, congested=False)))
+                    kept.append((write, _OldConnection(actor)))
                     if len(kept) > KEPT_REQUESTS:
                         del kept[self.chance.randrange(KEPT_REQUESTS)]
 
