@@ -1,4 +1,4 @@
-"""What the visitors do, and what they must see. A visit's number decides all of it, so each run has the same visits."""
+"""The steps of a visit, and the checks of its pages. A visit's number decides all of it, so all runs are alike."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from demo.seed.products import SeedProduct, product
 SEED = 1
 PASSWORD = "a visit needs no secret"
 MIX = 100  # visits, after which their kinds repeat
-# Only so many products go into carts, because the seed's stock is small, and more needs a request for each product.
+# Only 100 products go into carts, because the seed's stock is small, and more needs a request for each product.
 _BESTSELLERS = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
 _WAYS_TO_A_PRODUCT = ("category", "link", "search", "link", "search")
