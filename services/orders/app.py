@@ -62,7 +62,7 @@ from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.auth.public_keys import FetchedKeys
 from services.shared.auth.tokens import Tokens
-from services.shared.customer_keys import beside, keep_unlocked, kept_migrated, keys_checked
+from services.shared.customer_keys import keep_unlocked, keys_checked
 from services.shared.emails.mailers import Mailer
 from services.shared.emails.writing import Templates
 from services.shared.events.api import add_event_endpoints
@@ -72,6 +72,7 @@ from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
 from services.shared.serving.app import METRICS, new_app
+from services.shared.serving.background import beside, kept_migrated
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service

@@ -27,10 +27,10 @@ from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import Provider
 from services.orders.staff.index import OrderIndex
-from services.shared.customer_keys import log_failure
 from services.shared.http.connections import outgoing, raise_descriptor_limit
 from services.shared.http.in_flight import STATE
 from services.shared.serving.app import operators_app
+from services.shared.serving.background import log_failure
 from services.shared.serving.runner import ServiceRunner
 from services.shared.serving.serve import check_host, collect_garbage_seldom, listening
 from services.shared.store.clocks import clock_compared, until_clock_is_right

@@ -24,11 +24,11 @@ from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
-from services.shared.customer_keys import beside
 from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit
 from services.shared.private_files import renewed_secret
 from services.shared.serving.app import plain_app
+from services.shared.serving.background import beside
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog

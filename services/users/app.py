@@ -15,11 +15,12 @@ import kvstore
 from services.contracts.events import USER_TYPES
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
-from services.shared.customer_keys import beside, kept_migrated, keys_checked
+from services.shared.customer_keys import keys_checked
 from services.shared.events.api import add_event_endpoints
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
 from services.shared.serving.app import METRICS, new_app
+from services.shared.serving.background import beside, kept_migrated
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog

@@ -10,7 +10,7 @@ from pathlib import Path
 from aiohttp import web
 
 import kvstore
-from services.shared.customer_keys import beside
+from services.shared.serving.background import beside
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
