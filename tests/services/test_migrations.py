@@ -148,6 +148,19 @@ async def test_a_running_process_migrates_an_old_backup(store: kvstore.Client, m
         await until(is_converted, PATIENCE_S, "the record is converted")
 
 
+async def test_a_bug_in_a_later_run_is_logged_and_retried(store: kvstore.Client) -> None:
+    steps, migrated = adding(), asyncio.Event()
+    failures = [kvstore.Unavailable("no leader"), RuntimeError("a bug"), None]
+    with (
+        patch.object(steps, "run", side_effect=failures),
+        patch.object(migrations, "log") as log,
+        patch.object(migrations, "_RETRY_S", 0.01),
+    ):
+        async with steps.running(store, migrated), asyncio.timeout(PATIENCE_S):
+            await migrated.wait()
+    log.exception.assert_called_once()
+
+
 async def test_a_restored_user_service_is_closed_until_it_has_unlocked_and_migrated(
     store: kvstore.Client, tmp_path: Path
 ) -> None:

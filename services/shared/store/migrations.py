@@ -151,6 +151,8 @@ class Migrations:
             except (kvstore.KvError, Problem) as error:
                 if not migrated.is_set():
                     log.warning("migration waits", code=error.code, error=str(error))
+            except Exception:  # a bug. If this task ended, the service could stay closed without a line in its log
+                log.exception("migration failed, and is retried")
 
     async def _position(self, store: kvstore.Client) -> tuple[Position, int]:
         """Return the position and the revision of its record."""
