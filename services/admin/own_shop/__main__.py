@@ -45,7 +45,7 @@ _NEW_SETTINGS: Final = """\
 #STRIPE_API_KEY='sk_live_...'
 #STRIPE_WEBHOOK_SECRETS='whsec_...'
 
-# The mail server, and the address at which customers reach the shop. Without them, emails become files in data/mail.
+# The mail server, and the address at which customers reach the shop. Without them, customers get no emails.
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='http://127.0.0.1:8000'
 
@@ -139,7 +139,8 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
     proxy = "--trusted-proxy 127.0.0.1"
     arguments = {
         "users": f"--port {port + 1} --orders-url {orders} {proxy} {credit}",
-        "orders": f"--port {port + 2} --users-url {users} {proxy} --email-directory data/mail",
+        # It gets no --email-directory: customers would have to confirm their orders by emails that are only files.
+        "orders": f"--port {port + 2} --users-url {users} {proxy}",
         "worker": "",
         "pages": f"--port {port} --users-url {users} --orders-url {orders} {proxy}",
     }
