@@ -32,7 +32,7 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 )  # fmt: skip
 @click.option("--with-parent", is_flag=True, hidden=True)
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
-    """Sell a new product to more buyers than it is enough for, as a test.
+    """Sell a new product to more buyers than there are units, as a test.
 
     Kill the store's leader meanwhile: no unit is sold twice, and no order is lost. The command prints its progress as
     one JSON object a line. The last one has the state "done" or "failed".
