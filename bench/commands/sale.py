@@ -51,6 +51,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--priced", action="store_true", help="with --bare: each sale still has tax, shipping costs and a coupon")
     add("--documents", action="store_true", help="with --bare: each sale still has an invoice and two emails")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
+    add(
+        "--retention", type=between(0, 3600), default=0, metavar="SECONDS",
+        help="the steady state: delete MVCC history, idempotency records and events after this time",
+    )  # fmt: skip
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and alternately with it each option by itself")
     add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: also {','.join(peer.SYSTEMS)}")
@@ -68,6 +72,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
     """Return what the options ask to measure. The others are compared with the first. Raises BenchError."""
+    if options.retention > options.window or (options.retention and sales):
+        raise BenchError("the steady state needs a --window of at least one --retention, and cannot be a replay")
     if options.peers and not options.bare:
         raise BenchError("a peer has no tax, invoices or emails, so it would do less than our shop: add --bare")
     plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
@@ -79,8 +85,12 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         "polling": {"polls": options.poll},
         "tax, shipping and a coupon": {"is_priced": options.priced or plain.is_priced},
         "invoices and emails": {"has_documents": options.documents or plain.has_documents},
-        f"after {options.aged:,} sales": {"aged": options.aged},
     }
+    # An aged shop and its retention are one change. The window begins when the first new records are deleted.
+    age = [f"after {options.aged:,} sales"] if options.aged else []
+    age += [f"retention of {options.retention} s"] if options.retention else []
+    warmup_s = plain.warmup_s + options.retention
+    asked[", ".join(age)] = {"aged": options.aged, "retention_s": options.retention, "warmup_s": warmup_s}
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}
     if options.each:
         runs = {OURS: plain} | {name: replace(plain, **change) for name, change in changes.items()}
@@ -92,7 +102,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         for name, run in runs.items()
     ]
     # A peer is new, and has no `?wait=`, no tax and no documents.
-    load = replace(ours[0].run, aged=0, polls=True, is_priced=False, has_documents=False)
+    load = replace(ours[0].run, aged=0, retention_s=0, polls=True, is_priced=False, has_documents=False)
     return ours + [Variant(name, load, system) for name, system in map(peer.SYSTEMS.__getitem__, options.peers)]
 
 
@@ -115,9 +125,9 @@ def run(options: argparse.Namespace, console: Console) -> int:
         result = compare.Comparison(
             machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
         )
-        aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales"
+        aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales-retention-{options.retention}"
         if options.aged and not aged.exists():
-            _age(aged, options.aged, demand, say)
+            _age(aged, Run(sales=options.aged, retention_s=options.retention, is_audited=False), demand, say)
         for turn in range(rounds):
             for variant in reversed(chosen) if turn % 2 else chosen:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
@@ -155,11 +165,11 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
             yield shop, figure, compare.spread(values), ratio
 
 
-def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]) -> None:
-    """Make the directory of a shop and its provider after this many bare sales. It appears only when complete."""
+def _age(aged: Path, run: Run, demand: orders.Demand, say: Callable[..., None]) -> None:
+    """Make the directory of a shop and its provider after the sales of `run`. It appears only when complete."""
     aged.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=aged.parent) as name:
         data = Path(name, "data")
         data.mkdir()
-        measure(OurShop(), Run(sales=sales, is_audited=False), demand, data, partial(say, "aging:"))
+        measure(OurShop(), run, demand, data, partial(say, "aging:"))
         data.rename(aged)

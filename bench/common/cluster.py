@@ -25,8 +25,8 @@ class MeasuredCluster(Cluster):
     Use it outside an event loop. `url` is for our own requests. If the nodes ask for an access key, add one to it.
     """
 
-    def __init__(self, path: Path, ports: Sequence[int] = ()) -> None:
-        super().__init__(path, NODES, arguments=("--with-parent",), ports=ports)
+    def __init__(self, path: Path, ports: Sequence[int] = (), arguments: Sequence[str] = ()) -> None:
+        super().__init__(path, NODES, arguments=("--with-parent", *arguments), ports=ports)
         self.url = self.endpoints
         self.leader_address = ""
 

@@ -24,6 +24,7 @@ from bench.common.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
+from bench.sale.shop import OurShop
 from bench.sale.system import COUPON, Product, SaleSystem, Setup, WithDocuments
 from services.shared.events.signatures import new_secret
 from services.shared.http.connections import raise_descriptor_limit
@@ -46,7 +47,7 @@ class Run(Struct, frozen=True, kw_only=True):
     """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
     is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
     tax, shipping costs and a coupon. With `has_documents`, it has an invoice and two emails, and the buyers wait if the
-    shop falls behind with them."""
+    shop falls behind with them. `retention_s` is that of `Setup`."""
 
     buyers: int = BUYERS
     workers: int = 1
@@ -59,6 +60,7 @@ class Run(Struct, frozen=True, kw_only=True):
     window_s: float = 5.0
     sales: int = 0
     aged: int = 0
+    retention_s: int = 0
     is_audited: bool = True
 
 
@@ -90,6 +92,7 @@ def running(
         workers=run.workers,
         is_priced=run.is_priced,
         has_documents=run.has_documents,
+        retention_s=run.retention_s,
         environment={"SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
     )
     setup.directory.mkdir(exist_ok=True)
@@ -134,6 +137,8 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         finally:  # if a process has ended, that is the better message
             provider.check()
             system.check()
+        if run.retention_s and isinstance(system, OurShop):
+            say(system.check_retention())
         if run.is_audited:
             say(f"the audit is clean: {system.audit(run.aged + sales)}")
         return measured

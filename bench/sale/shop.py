@@ -31,10 +31,13 @@ from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.catalogue.products import escaped
 from services.orders.records.invoices import WAITING
-from services.orders.records.orders import decode_order
+from services.orders.records.orders import decode_order, order_key
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import Role
 from services.shared.private_files import access_key
+from services.shared.store.idempotency import responses_of
+from services.shared.store.ids import first_id, now_ms
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -54,6 +57,8 @@ from tests.support.rig.shop import (
 ADMIN = "bench"  # the name of our access key
 _PRODUCTS_AT_ONCE = 16
 _JOBS_MAX = 10  # an idle shop has only the few jobs that never end
+_DELETED = {"idempotency records": responses_of(Service.ORDERS), "events": EVENT_LOG.prefix}
+_DELETED_WITHIN = 1.5  # retentions. Deletions come in steps of up to a tenth of one
 _TABLES = {
     "home": "GB",  # where the buyers live
     "tax_rates": [{"countries": ["GB"], "rate": 20_000}],
@@ -80,7 +85,8 @@ class OurShop:
         if is_new:
             ports.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
         secret = access_key(directory / "access", ADMIN)
-        self._cluster = cluster = MeasuredCluster(directory, msgspec.json.decode(ports.read_bytes()))
+        history = [f"--history-age={setup.retention_s}"] if setup.retention_s else []
+        self._cluster = cluster = MeasuredCluster(directory, msgspec.json.decode(ports.read_bytes()), history)
         cluster.url = cluster.endpoints if is_new else self._url(ADMIN)
         self._ends.enter_context(cluster)
         asyncio.run(self._prepare_store(secret, is_new))
@@ -105,6 +111,11 @@ class OurShop:
             yield count
 
     def audit(self, sales: int) -> str:
+        if self._setup.retention_s:  # the auditor reads one revision, for longer than the nodes would keep it
+            self._cluster.arguments = self._cluster.arguments[:-1]
+            for name in self._cluster.nodes:
+                self._cluster.stop(name)
+                self._cluster.start(name)
         setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_BOOKS)
         command = python("services", "audit", "--endpoints", self._url("audit"), *options)
         environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
@@ -116,6 +127,35 @@ class OurShop:
         if setup.has_documents:
             self._check_emails()
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
+
+    def check_retention(self) -> str:
+        """Raise BenchError if the deletions have fallen behind, because the throughput would then leave out a part of
+        the work. Return one line on what was checked."""
+        age_s = _DELETED_WITHIN * self._setup.retention_s
+
+        async def overdue() -> Iterable[str]:
+            async with kvstore.connect(self._url(ADMIN)) as store:
+                end = order_key(first_id(now_ms() - round(age_s * 1000)))
+                old = (await store.range(ORDERS, end, limit=1, reverse=True)).records
+                if not old:
+                    raise BenchError(f"the run was too short to delete anything: it must last {age_s:.0f} s or more")
+                revision, left = old[0].create_revision, []
+                for name, prefix in _DELETED.items():
+                    if any([one.create_revision <= revision async for one in store.scan(prefix=prefix)]):
+                        left.append(name)
+                try:
+                    await store.get(old[0].key, revision=revision)
+                except kvstore.Refused as refusal:
+                    if refusal.code != "revision_compacted":
+                        raise
+                    return left
+                return [*left, "MVCC history"]
+
+        if left := asyncio.run(overdue()):
+            raise BenchError(
+                f"the deletions fall behind: after {age_s:.0f} s, the store still has {' and '.join(left)}"
+            )
+        return f"all MVCC history, idempotency records and events that are older than {age_s:.0f} s are deleted"
 
     def check(self) -> None:
         for process in itertools.chain(*self._roles.values()):
@@ -152,6 +192,9 @@ class OurShop:
         for name in (f"worker-{number}" for number in range(setup.workers)):
             worker = WorkerProcess(self._url("worker"), setup.directory, name=name)
             self._roles["worker"].append(shop.add(name, worker))
+        if setup.retention_s:
+            for process in shop.services.values():
+                process.command[:3] = python("bench.sale.short_retention", str(setup.retention_s))
         asyncio.run(shop.start(*shop.services))
         return shop
 

@@ -31,6 +31,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `environment` is added to that of its processes. It has the provider's secrets.
     - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
     - `has_documents`: it writes an invoice and sends two emails for each sale. Only a `WithDocuments` can do that.
+    - `retention_s`: it deletes MVCC history, idempotency records and events after this time. 0: the usual times.
     """
 
     directory: Path
@@ -42,6 +43,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     environment: dict[str, str]
     is_priced: bool = False
     has_documents: bool = False
+    retention_s: int = 0
 
 
 class SaleSystem(Protocol):

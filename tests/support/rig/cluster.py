@@ -130,7 +130,7 @@ class Cluster:
         """
         self.path = path
         self._main = main
-        self._arguments = arguments
+        self.arguments = arguments
         self._certificates = certificates
         self._tls = client_context(certificates) if certificates is not None else None
         self._environment = dict(environment or {})
@@ -197,7 +197,7 @@ class Cluster:
             where += ["--peers", self.peers]
         else:
             where += ["--listen", node.peer_address, "--client-listen", node.client_address]
-        return ["serve", *where, *self._arguments]
+        return ["serve", *where, *self.arguments]
 
     def start(self, name: str) -> None:
         """Start a node, for the first time or again."""
