@@ -49,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice and emails, as the peers do")
     add("--priced", action="store_true", help="with --bare: each sale still has tax, shipping costs and a coupon")
-    add("--documents", action="store_true", help="with --bare: each sale still has an invoice and two emails")
+    add("--documents", action="store_true", help="with --bare: each sale still has an invoice and an email")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and alternately with it each option by itself")

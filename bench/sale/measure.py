@@ -45,7 +45,7 @@ _PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
 class Run(Struct, frozen=True, kw_only=True):
     """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
     is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
-    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and two emails, and the buyers wait if the
+    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and an email, and the buyers wait if the
     shop falls behind with them."""
 
     buyers: int = BUYERS
@@ -245,7 +245,7 @@ class _Load:
             self._ticks += 1
             if self._count_backlog is not None:
                 self._backlog = await self._count_backlog()
-            # For each sale, up to one webhook, one invoice and two emails are a part of the normal flow.
+            # For each sale, one webhook and three units of the backlog are a part of the normal flow.
             if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
                 self._held_ticks += 1
                 self._buyers.may_order.clear()

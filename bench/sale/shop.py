@@ -30,8 +30,12 @@ from services.admin.access_keys import give_access
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.catalogue.products import escaped
+from services.orders.emails.following import BATCH
+from services.orders.emails.owner import decode_unsent
 from services.orders.records.invoices import WAITING
 from services.orders.records.orders import decode_order
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.settings import UNSENT_KEY
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import Role
 from services.shared.private_files import access_key
@@ -100,7 +104,12 @@ class OurShop:
         async with kvstore.connect(self._url(ADMIN)) as store:
 
             async def count() -> int:
-                return sum(one.count for one in (await store.txn(success=ranges)).ranges)
+                """Count too many rather than too few: each unread record of the log, and each job as a full batch."""
+                cursor = await store.get(UNSENT_KEY)
+                start = kvstore.key_after(decode_unsent(cursor.value).after.encode()) if cursor else EVENT_LOG.prefix
+                unread = kvstore.Range(max(start, EVENT_LOG.prefix), EVENT_LOG.end, count_only=True)
+                invoices, batches, records = (await store.txn(success=[*ranges, unread])).ranges
+                return invoices.count + batches.count * BATCH + records.count
 
             yield count
 

@@ -30,7 +30,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `ring` has the key that signs the buyers' tokens.
     - `environment` is added to that of its processes. It has the provider's secrets.
     - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
-    - `has_documents`: it writes an invoice and sends two emails for each sale. Only a `WithDocuments` can do that.
+    - `has_documents`: it writes an invoice and sends an email for each sale. Only a `WithDocuments` can do that.
     """
 
     directory: Path

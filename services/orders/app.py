@@ -38,7 +38,7 @@ from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.emails.owner import keep_summing_up
+from services.orders.emails.following import NewsFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
@@ -132,7 +132,8 @@ def create_app(
     )
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, declines)
-    delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
+    news = NewsFollower(store, has_mailer=has_emails)
+    delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks, before_sweep=news.catch_up)
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
     api.add(SkuApi(catalogue), tag="Products")
@@ -175,6 +176,6 @@ def create_app(
     if settings.mailer is not None:
         messages = OrderEmails(store, settings.mailer, settings.templates, known)
         app.cleanup_ctx.append(beside(messages.worker.keep_running, drains_with=app))
-        app.cleanup_ctx.append(beside(partial(keep_summing_up, store)))
+        app.cleanup_ctx.append(beside(news.keep_following))
     app.on_shutdown.append(results.close)
     return app

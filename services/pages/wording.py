@@ -159,7 +159,7 @@ JOB_KINDS: Final = {
     "list-payments": N_("Compare payments with the provider's books"),
     "changes": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
-    **dict.fromkeys(("users.mail", "order-mail"), N_("Send an email")),
+    **dict.fromkeys(("users.mail", "order-mail", "order-mails"), N_("Send an email")),
 }
 # The subject of these jobs begins with the id of an order.
 JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")

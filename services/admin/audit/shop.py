@@ -10,6 +10,7 @@ from services.contracts.shop import Alarm, logo_hash
 from services.orders.emails.owner import decode_unsent
 from services.orders.fulfilment.blocked_customers import BLOCKED, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
+from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import RESTORE_KEY, decode_restore
 from services.orders.records.settings import (
     IDENTITY_KEY,
@@ -24,6 +25,9 @@ from services.orders.records.settings import (
 )
 
 LOGO: Final = declare("shop_logo", "The shop has the file of the logo that it names, and no other.")
+EMAIL_CURSOR: Final = declare(
+    "email_cursor", "The emails follow the log of events: their cursor skips no future event, and no deleted one."
+)
 
 
 async def check_shop(view: View) -> None:
@@ -37,11 +41,22 @@ async def check_shop(view: View) -> None:
         view.decode(decode_text, record)
     for record in filter(None, await view.get([alert_key(alarm) for alarm in Alarm])):
         view.decode(decode_alert, record)
-    for record in filter(None, await view.get([UNSENT_KEY])):
-        view.decode(decode_unsent, record)
+    await _check_email_cursor(view)
     for record in filter(None, await view.get([RESTORE_KEY])):
         view.decode(decode_restore, record)
     async for record in view.scan(BLOCKED):
         view.decode(decode_block, record)
     async for record in view.scan(UNKNOWN_PAYMENTS):
         view.decode(decode_unknown, record)
+
+
+async def _check_email_cursor(view: View) -> None:
+    record, swept = await view.get([UNSENT_KEY, EVENT_LOG.swept_key])
+    unsent = None if record is None else view.decode(decode_unsent, record)
+    if record is None or unsent is None:
+        return
+    prefix = EVENT_LOG.prefix.decode()
+    lowest = "" if swept is None else prefix + swept.value.decode(errors="replace").rsplit("-", 2)[0]
+    end = f"{prefix}{record.mod_revision:019d}"  # it was written after the events that it has read
+    if not lowest <= unsent.after < end:
+        view.findings.add(EMAIL_CURSOR, UNSENT_KEY, f"from {lowest or 'the start'} to {end}", unsent.after)

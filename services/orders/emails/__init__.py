@@ -1,3 +1,4 @@
-"""Emails about orders. Begin with `sending.py`; `owner.py` writes the summaries for the shop's owner.
-`rules/notifications.py` decides which change causes an email, and the templates are in `shared/emails/`.
+"""Emails about orders. `rules/notifications.py` decides which change causes an email, `following.py` finds it in the
+event log, and `sending.py` sends it. `owner.py` writes the summaries for the shop's owner. The templates are in
+`shared/emails/`.
 """

@@ -1,8 +1,7 @@
 """Sends the shop's owner digests of notifications (`rules/notifications.py`) and alerts.
 
-They add no write to a sale. Each process follows the event log, and collects the notifications in one record, `Unsent`.
-When the rate limit allows an email, one compare-and-set empties that record and enqueues the email. Any number of
-processes may attempt this.
+They add no write to a sale. `following.py` reads the notifications from the event log, and collects them in one record,
+`Unsent`. When the rate limit allows an email, one compare-and-set empties that record and enqueues the email.
 
 Example: in a quiet shop, the owner gets an email within seconds of an order. In a flash sale, the owner gets a burst of
 a few emails, and then one every `PAUSE_MS`.
@@ -10,36 +9,29 @@ a few emails, and then one every `PAUSE_MS`.
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 import msgspec
-import structlog
 from msgspec import Struct
 
 import kvstore
 from services.contracts.orders import HoldReason, Step
-from services.contracts.shop import OwnerMailKind
+from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, money_text
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.damage import DAMAGED, report_damage
 from services.orders.records.orders import order_key
-from services.orders.records.public_events import EVENT_LOG, shop_news_in
-from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
 from services.orders.rules.notifications import CANCELLED, news_for_shop
 from services.orders.rules.payment_rules import REFUND_BY_HAND
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, revision_of
 from services.shared.work import jobs
 
-EVERY_S: Final = 2.0
 PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever attackers order
 AT_ONCE: Final = 5  # the burst size
 _NAMED_MAX: Final = 10  # orders under one heading. The back office has the others
-_RECORDS_AT_ONCE: Final = 1000  # of the log: a few milliseconds of CPU time
 _DAY_MS: Final = 24 * 3600_000
 _PARKED: Final = "parked_jobs"  # sent like an alert, while there is a dead letter
 
@@ -53,8 +45,6 @@ _KINDS: Final[dict[str, OwnerMailKind]] = {
     **dict.fromkeys((Step.SHIP, Step.CAPTURE, Step.TRANSFER, Step.GIVE_ADDRESS), OwnerMailKind.ORDERS),
 }
 
-log = structlog.get_logger("services.orders")
-
 
 class Orders(Struct):
     """The orders under one heading: how many, and the ids of the first ones."""
@@ -66,7 +56,7 @@ class Orders(Struct):
 class Unsent(Struct, tag_field="v", tag=1):
     """The notifications that are not yet sent to the owner.
 
-    - `after`: the key of the newest record of the log that was read.
+    - `after`: the key of the newest record of the log that was read, also for the emails to customers.
     - `rested_ms`: when the shop may send `AT_ONCE` emails again. Each email adds `PAUSE_MS`.
     - `told_ms`: when each alert was last sent.
     """
@@ -80,55 +70,29 @@ class Unsent(Struct, tag_field="v", tag=1):
 decode_unsent: Final = msgspec.json.Decoder(Unsent).decode
 
 
-async def keep_summing_up(store: kvstore.Client) -> None:
-    """Call `sum_up` regularly, until the task is cancelled."""
-    while True:
-        await asyncio.sleep(EVERY_S)
-        try:
-            while not await sum_up(store):
-                pass
-        except kvstore.KvError as error:
-            log.warning("the emails to the owner wait for the store", code=error.code)
-        except Exception as error:  # no request would notice that this task has ended
-            log.error("the emails to the owner have failed", exc_info=error)
+def collect(unsent: Unsent, kinds: Collection[OwnerMailKind], news: Iterable[tuple[int, str]]) -> None:
+    """Add the notices of these kinds to `unsent`. Each is the id of an order and a name."""
+    for order_id, name in news:
+        heading = _heading(name)
+        if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
+            orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
 
 
-async def sum_up(store: kvstore.Client) -> bool:
-    """Collect new notifications, and enqueue a digest if the rate limit allows it. Return False if the log has more:
-    then call this again. Raises `KvError`."""
-    settings, stored = await store.get_many((OWNER_KEY, UNSENT_KEY))
-    if settings is None:
-        return True
-    kinds = (await personal_data(store, Service.ORDERS).decode(StoredOwner, settings.value)).kinds
-    unsent = decode_unsent(stored.value) if stored else Unsent()
-    unchanged = encode(unsent)
-    first = kvstore.append_key(EVENT_LOG.prefix, settings.create_revision)  # when the owner gave an address
-    start = max(first, kvstore.key_after(unsent.after.encode()))
-    page = await store.range(start, EVENT_LOG.end, limit=_RECORDS_AT_ONCE)
-    if await EVENT_LOG.move_stray(store, page.records):
-        return False
-    for record in page.records:
-        unsent.after = record.key.decode()
-        for order_id, name in shop_news_in(record):
-            heading = _heading(name)
-            if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
-                orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
-    writes: list[kvstore.Operation] = []
+async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerMailKind]) -> list[kvstore.Put]:
+    """If there is news and the rate limit allows an email, empty `unsent`, and return the job of its digest. The caller
+    writes both in one transaction. Raises `KvError`."""
     now = now_ms()
-    if not page.more and unsent.rested_ms - now <= (AT_ONCE - 1) * PAUSE_MS:
-        raised = await _raised_alerts(store) if OwnerMailKind.ALARMS in kinds else {}
-        alerts = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
-        if alerts or unsent.news:
-            subject = f"{OWNER_SUMMARY}-{now}"
-            job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alerts)
-            writes.append(job)
-            told_ms = unsent.told_ms | dict.fromkeys(alerts, now)
-            unsent = Unsent(unsent.after, {}, max(unsent.rested_ms, now) + PAUSE_MS, told_ms)
-    if encode(unsent) == unchanged:
-        return True
-    writes.append(kvstore.Put(UNSENT_KEY, encode(unsent)))
-    result = await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)
-    return not (result.succeeded and page.more)  # if another process won the race, it does the rest
+    if unsent.rested_ms - now > (AT_ONCE - 1) * PAUSE_MS:
+        return []
+    raised = await _raised_alerts(store) if OwnerMailKind.ALARMS in kinds else {}
+    alerts = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
+    if not (alerts or unsent.news):
+        return []
+    subject = f"{OWNER_SUMMARY}-{now}"
+    job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alerts)
+    unsent.news, unsent.rested_ms = {}, max(unsent.rested_ms, now) + PAUSE_MS
+    unsent.told_ms |= dict.fromkeys(alerts, now)
+    return [job]
 
 
 def _heading(notice: str) -> str:
@@ -138,7 +102,10 @@ def _heading(notice: str) -> str:
 
 
 async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
-    raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
+    try:
+        raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
+    except DAMAGED:  # this must not stop the emails to customers. The auditor names the record
+        raised = {Alarm.DAMAGED_RECORD.value: now_ms()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return raised | {_PARKED: now_ms()} if parked.records else raised
 

@@ -1,8 +1,12 @@
 """Sends the emails about orders. Each process of the order service takes part.
 
-The jobs have a queue of their own, so a mail server that is slow or down delays no payment. An email that fails is
-retried for about three days. After that, or after a permanent rejection, its job becomes a dead letter that staff
-can retry.
+`following.py` enqueues them in batches. The queue is their own, so a mail server that is slow or down delays no
+payment. The emails of a batch are sent concurrently, and one transaction then ends the batch. It gives a job of its own
+to each email that has failed or has to wait. Such a job is retried for about three days. After that, or after a
+permanent rejection, it becomes a dead letter that staff can retry.
+
+If a process is killed, its unfinished batches and jobs are sent again: at most `REPEATED_MAX` emails, each with the
+same Message-ID as before.
 
 An email that is over the budget (`budget.py`) waits for the next hour. If its order has expired or was cancelled, it is
 not sent.
@@ -15,19 +19,22 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 import structlog
+from msgspec import convert
 from msgspec.structs import replace
 
 import kvstore
-from kvstore import JobRun
+from kvstore import Again, JobRun, Park
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
 from services.orders.emails.budget import HOUR_MS, EmailBudget, is_counted
+from services.orders.emails.following import BATCH
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import KnownPapers
 from services.orders.emails.template_values import CONFIRMATIONS, OWNER_SUMMARY, values_of
 from services.orders.order.contacts import confirmation_code, link_number, signed_token
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
+from services.orders.records.public_events import DueEmail
 from services.orders.records.restores import PAUSE_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import open_text
@@ -40,21 +47,24 @@ from services.shared.emails.writing import Templates
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode
+from services.shared.telemetry import tracing
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 
 _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
-# Requests that reach the store together share a round of Raft, and cost a fraction of single ones. So many jobs run at
-# once, and they call the store only at multiples of `_TICK_S`. The mailer limits its connections by itself.
-_AT_ONCE: Final = 512
-_TICK_S: Final = 0.1
+_QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
+# Of each process. Both keep the mailer's connections busy while some wait for the store, or for a slow connection.
+_BATCHES_AT_ONCE: Final = 6
+_JOBS_AT_ONCE: Final = 32
+REPEATED_MAX: Final = _BATCHES_AT_ONCE * BATCH + _JOBS_AT_ONCE
 
 log = structlog.get_logger("services.orders")
 
 
 class OrderEmails:
-    """Does the jobs of `rules/notifications.py`. One per process."""
+    """Does the jobs of the queue for emails. One per process."""
 
     def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
         self._store = store
@@ -65,26 +75,57 @@ class OrderEmails:
         self._known = known
         self._papers = KnownPapers(store)
         self._budget = EmailBudget(store)
-        queue = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
-        self.worker = Worker(store, queue, {jobs.EMAIL_JOB: self._handle}, at_once=_AT_ONCE)
+        self._batches = asyncio.Semaphore(_BATCHES_AT_ONCE)
+        handlers = {jobs.EMAIL_BATCH_JOB: self._handle_batch, jobs.EMAIL_JOB: self._handle_one}
+        self.worker = Worker(store, _QUEUE, handlers, at_once=_JOBS_AT_ONCE)
 
-    async def _handle(self, run: JobRun) -> None:
-        job = run.job
-        await _next_tick()
-        send = self._send_summary if job.arguments["mail"] == OWNER_SUMMARY else self._send
+    async def _handle_batch(self, run: JobRun) -> None:
+        emails = [job_of(one) for one in convert(run.job.arguments["emails"], list[DueEmail])]
+        if run.job.attempt:  # one of them may kill the process, and must not make it repeat the others for days
+            await run.finish(success=[_QUEUE.write(job) for job in emails])
+            return
+        async with self._batches:
+            records = await self._store.get_many([key for job in emails for key in _keys_of(job)])
+            left = await asyncio.gather(*map(self._try_first, emails, records[::2], records[1::2]))
+            await run.finish(success=[write for writes in left for write in writes])
+
+    async def _try_first(
+        self, job: kvstore.Job, record: kvstore.Record | None, address: kvstore.Record | None
+    ) -> list[kvstore.Operation]:
+        """Make the first attempt at an email of a batch, whose job is not stored. Unless the email is done, return the
+        write of that job or of its dead letter."""
+        tracing.resume(job.traceparent)
         try:
-            writes = await send(job)
+            with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": 0}):
+                return await self._send(job, record, address)
         except (NotSent, OSError) as error:
-            log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
-            raise job_failure(error) from None
-        await _next_tick()
+            failure = _failure(job, error)
+        except Exception as error:  # of the store, or a damaged record. The worker decides whether that is an attempt
+            log.warning("email postponed", email_id=job.subject, why=type(error).__name__)
+            return [_QUEUE.write(job)]
+        if isinstance(failure, Park):
+            dead = kvstore.ParkedJob(job, failure.code, failure.detail, now_ms())
+            return [kvstore.Put(_QUEUE.parked_key(job.kind, job.subject), encode(dead))]
+        due_ms = now_ms() + int(1000 * _QUEUE.pause_s(0))
+        return [_QUEUE.write(replace(job, due_ms=due_ms, attempt=1, code=failure.code))]
+
+    async def _handle_one(self, run: JobRun) -> None:
+        job = run.job
+        try:
+            if job.arguments["mail"] == OWNER_SUMMARY:
+                writes = await self._send_summary(job)
+            else:
+                writes = await self._send(job, *await self._store.get_many(_keys_of(job)))
+        except (NotSent, OSError) as error:
+            raise _failure(job, error) from None
         await run.finish(success=writes)
 
-    async def _send(self, job: kvstore.Job) -> list[kvstore.Operation]:
-        """Send an email about an order, unless it is outdated, or its receiver was erased or has got too many. Return
-        the writes that end the job. Raises `NotSent`."""
+    async def _send(
+        self, job: kvstore.Job, record: kvstore.Record | None, address: kvstore.Record | None
+    ) -> list[kvstore.Operation]:
+        """Send an email about the order in `record`, unless it is outdated, or its receiver was erased or has got too
+        many. If it has to wait, return the write of its job. Raises `NotSent`."""
         order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
-        record, address = await self._store.get_many((order_key(order_id), address_key(order_id)))
         contact = await self._contact(address)
         if record is None or address is None or contact is None:
             return []
@@ -152,5 +193,20 @@ class OrderEmails:
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 
-async def _next_tick() -> None:
-    await asyncio.sleep(_TICK_S - asyncio.get_running_loop().time() % _TICK_S)
+def job_of(email: DueEmail) -> kvstore.Job:
+    """Return the job that an email has if it is not sent with its batch."""
+    # The subject makes the Message-ID, and mailboxes drop a second email with the same.
+    subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
+    arguments = {"order": email.order_id, "mail": email.kind, "number": email.number, "detail": email.detail}
+    if email.message is not None:
+        arguments["message"] = email.message
+    return kvstore.Job(jobs.EMAIL_JOB, subject, now, now, arguments, traceparent=email.traceparent)
+
+
+def _keys_of(job: kvstore.Job) -> tuple[bytes, bytes]:
+    return order_key(job.arguments["order"]), address_key(job.arguments["order"])
+
+
+def _failure(job: kvstore.Job, error: NotSent | OSError) -> Again | Park:
+    log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
+    return job_failure(error)

@@ -2,12 +2,16 @@
 
 An order's own history (`EventRecord`) stays for ever, and may quote what people typed. These events have only ids,
 states and numbers.
+
+The log also carries the notifications of a change (`News`), which only `emails/following.py` reads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct, ValidationError, convert
 
 import kvstore
 from services.contracts import events
@@ -17,6 +21,28 @@ from services.shared.store.owners import Service
 
 _STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
 _SHOP_NEWS: Final = "shop-news"  # the same. It stands for no event
+_CUSTOMER_NEWS: Final = "customer-news"  # the same
+
+
+class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
+    """An email to a customer that a change of an order has caused. `version` tells the changes of one order apart.
+    `kind`, `number` and `detail` are its `Notice`. `message` is a text of staff. All typed texts are encrypted, and an
+    erasure makes them unreadable (`texts.py`)."""
+
+    order_id: int
+    version: int
+    kind: str
+    number: int = 0
+    detail: str = ""
+    message: str | None = None
+    traceparent: str = ""
+
+
+class News(NamedTuple):
+    """The notifications in a record of the log. Each of the shop's is the id of an order and the name of a notice."""
+
+    of_shop: list[tuple[int, str]]
+    emails: list[DueEmail]
 
 
 def placed(order: Order) -> Happened:
@@ -58,10 +84,24 @@ def shop_news(order_id: int, names: list[str]) -> list[Happened]:
     return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
 
 
-def shop_news_in(record: kvstore.Record) -> list[tuple[int, str]]:
-    """Return the shop's notices in a record of the log, each as the order's id and a name. A damaged one has none."""
-    found = [data["of"] for type_, _, data in EVENT_LOG.happened_in(record, expands=False) or () if type_ == _SHOP_NEWS]
-    return [(order_id, name) for order_id, names in found for name in names]
+def customer_news(emails: list[DueEmail]) -> list[Happened]:
+    """Return the emails to a customer, to be appended after the events of their cause."""
+    return [(_CUSTOMER_NEWS, "", {"of": emails})] if emails else []
+
+
+def news_in(record: kvstore.Record) -> News | None:
+    """Return the notifications in a record of the log, or None if the record is damaged."""
+    happened, news = EVENT_LOG.happened_in(record, expands=False), News([], [])
+    try:
+        for type_, _, data in happened or ():
+            if type_ == _SHOP_NEWS:
+                order_id, names = convert(data.get("of"), tuple[int, list[str]])
+                news.of_shop.extend((order_id, name) for name in names)
+            elif type_ == _CUSTOMER_NEWS:
+                news.emails.extend(convert(data.get("of"), list[DueEmail]))
+    except ValidationError:
+        return None
+    return None if happened is None else news
 
 
 def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
@@ -72,7 +112,7 @@ def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
 
 def _expand(stored: Happened) -> Iterator[Happened]:
     type_, _, data = stored
-    if type_ == _SHOP_NEWS:
+    if type_ in (_SHOP_NEWS, _CUSTOMER_NEWS):
         return
     if type_ == _STOCK_OF_ORDER:
         order_id, changes = data["of"]

@@ -10,7 +10,7 @@ Rules are pure functions: they use no store and no provider, and their only cloc
 `Problem`. The draft is then discarded.
 
 Example: a payment is captured. The rule changes the payment and confirms the order. The draft moves the stock from
-reserved to allocated, and adds the index entries, the events, and the job for the confirmation email.
+reserved to allocated, and adds the index entries, the events, and the confirmation email.
 
 Every draft does this:
 - It writes the order's record, even if only a part has changed. This serialises all changes of one order.
@@ -84,11 +84,11 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import give_back_coupon, take_coupon
 from services.orders.records.products import allocated_key, on_hand_key, reserved_key
-from services.orders.records.public_events import EVENT_LOG, of_order, placed, shop_news, stock_of_order
+from services.orders.records.public_events import EVENT_LOG, customer_news, of_order, placed, shop_news, stock_of_order
 from services.orders.records.texts import clear_texts, is_same_text, new_text_key, seal_text
 from services.orders.records.unpaid_counts import bounded, recount
 from services.orders.rules.bodies import order_of, part_body
-from services.orders.rules.notifications import email_job, news_for_customer, news_for_shop
+from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -539,9 +539,9 @@ class Draft:
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
         if reservation or before.reservation is not Reservation.PAYING:  # the call would cost every sale more
             writes += recount(before, order)
-        if order.is_mailed:
-            writes += [email_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
-        happened = self._order_events()
+        notices = news_for_customer(self._before, self) if order.is_mailed else ()
+        emails = [due_email(self.order, one, self._message()) for one in notices]
+        happened = self._order_events(has_emails=bool(emails)) + customer_news(emails)
         if stock:
             happened.append(stock_of_order(order.id, stock))
         if happened:
@@ -575,9 +575,9 @@ class Draft:
         now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self._before))
         return now - before
 
-    def _order_events(self) -> list[Happened]:
+    def _order_events(self, *, has_emails: bool) -> list[Happened]:
         """Return the events for other services. An order or part that has changed within its state gets the event
-        `updated`."""
+        `updated`. So does a change that only causes an email, because each record of the log needs an event."""
         parts: dict[tuple[str, int | None], Part] = {
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
@@ -593,7 +593,7 @@ class Draft:
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
                 happened.append(of_order(f"{noun}.updated", self.order, part))
         is_erased = self._before.has_address and not self.has_address
-        if not happened and (is_erased or order_of(self.order) != order_of(self._before.order)):
+        if not happened and (is_erased or has_emails or order_of(self.order) != order_of(self._before.order)):
             happened.append(of_order("order.updated", self.order))
         return happened
 
@@ -617,11 +617,12 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     # With a payment, the provider has to act next, so nobody is notified yet.
     new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     news = news_for_shop(None, new) if new else order.needs_attention.split()
+    emails = [due_email(order, one) for one in news_for_customer(None, new)] if new and order.is_mailed else []
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
-        EVENT_LOG.append(placed(order), *(shop_news(order.id, news) if news else ())),
+        EVENT_LOG.append(placed(order), *(shop_news(order.id, news) if news else ()), *customer_news(emails)),
     ]
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
@@ -634,8 +635,6 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
         writes += recount(None, order)
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
-    if new and order.is_mailed:
-        writes += [email_job(order, notice) for notice in news_for_customer(None, new)]
     return writes
 
 

@@ -4,27 +4,25 @@ The state of an order implies a set of *notices* for its customer and for the sh
 (`next_steps.py`), and each outcome that concerns them. A change sends the notices that are new, so no other rule has
 to deal with emails.
 
-Example: a customer chooses bank transfer, which adds the notice "payment due" and enqueues an email. If the order is
+Example: a customer chooses bank transfer, which adds the notice "payment due" and causes an email. If the order is
 paid before that email is sent, the notice is gone and the email is dropped.
 
-The change's transaction writes a job for each email to the customer, so none is lost. The shop's notices go into the
-event log, from which `emails/owner.py` makes summaries. The customer's notices never depend on attention codes or
-holds, so no email reveals a suspicion of fraud. A job has no personal data in plaintext.
+The change's transaction appends the notices to the event log, so none is lost, and `emails/following.py` reads them
+there. The customer's notices never depend on attention codes or holds, so no email reveals a suspicion of fraud.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-import kvstore
 from services.contracts.orders import HoldReason, Party, PaymentFlow, Step
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Order
+from services.orders.records.public_events import DueEmail
 from services.orders.rules.next_steps import WithParts, turns_of
-from services.shared.store.owners import Service
-from services.shared.work import jobs
+from services.shared.telemetry import tracing
 
 CANCELLED: Final = "cancelled"  # a notice for the shop. The others are steps and attention codes
 _GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
@@ -86,13 +84,10 @@ def is_outdated(now: WithParts, notice: Notice) -> bool:
     return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
 
 
-def email_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
-    """Return the job of an email. `message` is a text of staff for the customer, as it is stored."""
-    kind, number, detail = notice
-    # The subject makes the Message-ID, and mailboxes drop a second email with the same. A new tracking adds no event.
-    subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
-    more: dict[str, Any] = ({"detail": detail} if detail else {}) | ({} if message is None else {"message": message})
-    return jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)
+def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEmail:
+    """Return the email of a notice, for the event log. `message` is a text of staff, as it is stored."""
+    version = order.events + order.changes  # a new tracking adds no event
+    return DueEmail(order.id, version, *notice, message, tracing.recorded())
 
 
 def _of_customer(found: WithParts) -> Iterator[Notice]:

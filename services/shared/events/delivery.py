@@ -77,7 +77,8 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
 
 
 class Delivery:
-    """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`."""
+    """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`.
+    `before_sweep` lets another reader of the log catch up. If it raises, no event is deleted."""
 
     def __init__(
         self,
@@ -86,11 +87,13 @@ class Delivery:
         subscribers: Sequence[Subscriber] = (),
         allowed: Networks = (),
         clock_ms: Callable[[], int] = now_ms,
+        before_sweep: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.events = events
         self.allowed = allowed
         self.clock_ms = clock_ms
         self._store = store
+        self._before_sweep = before_sweep
         self._service = events.service
         self._queue = jobs.queue_of(events.service, DELIVER_JOB)
         self._configured = {one.name: one for one in subscribers}
@@ -254,6 +257,8 @@ class Delivery:
 
     async def sweep(self) -> None:
         """Delete old events, also from the dead-letter lists."""
+        if self._before_sweep is not None:
+            await self._before_sweep()
         prefix = progresses_of(self._service)
         swept = await self.events.sweep(self._store, self.clock_ms())
         for record in (await self._store.range(prefix=prefix, keys_only=True)).records:

@@ -27,6 +27,7 @@ from services.shared.telemetry import tracing
 DELIVER_JOB: Final = "deliver"
 FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
 EMAIL_JOB: Final = "order-mail"
+EMAIL_BATCH_JOB: Final = "order-mails"
 
 # Each partition costs the store a watch. Only the jobs of orders are enough work for many processes.
 _QUEUES: Final = {
@@ -46,7 +47,7 @@ _EMAILS: Final = kvstore.Queue(
 
 def queue_of(service: Service, kind: str = "") -> kvstore.Queue:
     """Return the queue for jobs of this kind. Without a kind, return the one for the service's own work."""
-    if kind == EMAIL_JOB and service is Service.ORDERS:
+    if kind in (EMAIL_JOB, EMAIL_BATCH_JOB) and service is Service.ORDERS:
         return _EMAILS
     return (_DELIVERIES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
 

@@ -1024,6 +1024,12 @@ async def an_account_that_is_not_encrypted(it: Damaged) -> str:
     return "users/user/8"
 
 
+@damage("email_cursor")
+async def the_cursor_of_the_emails_is_ahead_of_the_log(it: Damaged) -> str:
+    await it.put("orders/shop/unsent", {"v": 1, "after": f"orders/events/{LARGEST:019d}-0000"})
+    return "orders/shop/unsent"
+
+
 @damage("shop_logo")
 async def a_logo_without_its_file(it: Damaged) -> str:
     await it.put("orders/shop/identity", {"v": 1, "name": "Lamps", "logo": "0123456789abcdef"})

@@ -14,7 +14,7 @@ from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import Order
 from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, order, set_budget
-from tests.services.orders.emails.test_order_emails import QUEUE, count_becomes, ordered, prove
+from tests.services.orders.emails.test_order_emails import all_tried, count_becomes, ordered, prove
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -49,14 +49,14 @@ async def test_the_shop_sends_only_its_budget_but_always_receipts(
     await alarm_comes(store)
     await order(paid, None, {"cup": 1}, CARD)
     await outbox.next("order-paid")
-    await count_becomes(store, QUEUE.jobs_prefix, 5)  # they wait for the next hour
+    await all_tried(store, left=5)  # they wait for the next hour
     assert len(outbox.mails) == 3
 
 
 async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "HOUR_MS", 1)  # the email waits only for the next tick
+    monkeypatch.setattr(sending, "HOUR_MS", 20)  # the email waits only for a moment
     await set_budget(paid, emails_per_hour=1)
     await ordered(paid)
     await outbox.next("order-received")
@@ -68,7 +68,7 @@ async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
 
     monkeypatch.setattr(budget.EmailBudget, "take", next_hour)
     await paid.did(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
-    await count_becomes(store, QUEUE.jobs_prefix, 0)
+    await all_tried(store)
     assert outbox.mails == []
 
 
@@ -81,7 +81,7 @@ async def test_a_stranger_cannot_flood_a_mailbox(
     await alarm_comes(store)
     await ordered(paid, "ada@gmail.com", payment=CARD)
     await outbox.next("order-paid")
-    await count_becomes(store, QUEUE.jobs_prefix, 3)
+    await all_tried(store, left=3)
     assert len(outbox.mails) == 2
 
 
@@ -101,7 +101,7 @@ async def test_days_and_further_emails_begin_when_the_mailbox_is_proved(
     assert (await paid.get(path))["expires_at"] == spam["order"]["expires_at"]
     await paid.did(guest, f"{path}/cancel", {"reason": "x"})
     await paid.becomes(spam["order"], state="cancelled")
-    await count_becomes(store, QUEUE.jobs_prefix, 0)
+    await all_tried(store)
     assert outbox.mails == []
 
     honest = await ordered(paid, payment=TRANSFER)

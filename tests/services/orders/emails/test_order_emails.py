@@ -11,18 +11,25 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import RefundState
+from services.orders.emails.following import NewsFollower
+from services.orders.emails.sending import job_of
 from services.orders.order.order_store import OrderStore
-from services.orders.rules.notifications import Notice, OrderEmail, email_job, is_outdated, news_for_customer
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.settings import UNSENT_KEY
+from services.orders.rules.notifications import Notice, OrderEmail, due_email, is_outdated, news_for_customer
 from services.shared.emails.mailers import EmailMessage, NotSent
+from services.shared.events.records import below
 from services.shared.store.owners import Service
 from services.shared.work.jobs import EMAIL_JOB, queue_of
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person
 
 QUEUE = queue_of(Service.ORDERS, EMAIL_JOB)
 CARD = {"token": "tok_ok"}
+_PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, below(QUEUE.jobs_prefix))
 
 
 async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:
@@ -42,6 +49,18 @@ async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> Non
     await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
 
 
+async def all_tried(store: kvstore.Client, left: int = 0) -> None:
+    """Wait until each email in the log has had its first attempt, and `left` of them have jobs of their own."""
+
+    async def is_so() -> bool:
+        await NewsFollower(store, has_mailer=True).catch_up()
+        cursor, newest, waiting = (await store.txn(success=_PROGRESS)).ranges
+        kinds = [decode_job(record.value).kind for record in waiting.records]
+        return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * left
+
+    await until(is_so, PATIENCE_S, f"{left} emails are left", poll_s=0.01)
+
+
 async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
@@ -52,9 +71,9 @@ async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, t
         first = await outbox.next("order-shipped")
         await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         second = await outbox.next("order-shipped")
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await all_tried(store)
         await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await all_tried(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
     assert first.id != second.id, "a mailbox would drop the correction"
 
@@ -70,7 +89,7 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
         messages += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await all_tried(store)
     assert (outbox.mails, messages[0].subject) == ([], f"订单 {order['number']} 已付款")
     assert 'href="https://www.ups.com/track?tracknum=1Z99"' in messages[1].html
     assert ("合计：€12.50\n\n" in messages[0].text, "€5.00" in messages[2].text, "late" in messages[2].text) == (
@@ -101,14 +120,15 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
-        await store.txn(success=[email_job(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))])  # nothing is due now
+        late = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # nothing is due now
+        await store.txn(success=[QUEUE.write(job_of(late))])
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
         }  # fmt: skip
         order = await paid.did(paid.buyer, "/v1/orders", body)
         await paid.becomes(order, state="confirmed")
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await all_tried(store)
         assert [(message.kind, "to the carrier" in message.text) for message in outbox.mails] == [
             ("order-received", True)
         ]
@@ -136,7 +156,7 @@ async def test_a_server_that_fails_loses_no_email_and_delays_no_payment(
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         await ordered(paid, payment=CARD)
-        await count_becomes(store, QUEUE.jobs_prefix, 1)  # it says that the order is paid
+        await all_tried(store, left=1)  # it says that the order is paid
         outbox.code = "mail_refused"
         await count_becomes(store, QUEUE.parked_prefix, 1)
         outbox.code = ""

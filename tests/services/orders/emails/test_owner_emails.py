@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.contracts.shop import Alarm, OwnerMailKind
-from services.orders.emails import owner
+from services.orders.emails import following, owner
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_news
 from services.orders.records.settings import StoredOwner, alert_key, owner_write
@@ -24,8 +24,7 @@ from tests.support.shop.shop import Outbox, problem
 
 async def summaries(store: kvstore.Client) -> list[dict[str, object]]:
     """Let two processes sum up, and take the jobs of their emails."""
-    while not all(await asyncio.gather(owner.sum_up(store), owner.sum_up(store))):
-        pass
+    await asyncio.gather(*(following.NewsFollower(store, has_mailer=True).catch_up() for _ in range(2)))
     found = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
     await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
     return [dict(job.arguments) for job in found if job is not None]
@@ -34,7 +33,7 @@ async def summaries(store: kvstore.Client) -> list[dict[str, object]]:
 async def test_the_owner_is_told_of_an_order_a_return_and_a_hold(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(owner, "EVERY_S", 0.02)
+    monkeypatch.setattr(following, "SUM_UP_EVERY_S", 0.02)
     outbox, settings = Outbox(), {"email": "owner@example.com"}
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         put = paid.shop.orders.put
@@ -73,7 +72,7 @@ async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: 
     async def happen(name: str, *ids: int) -> None:
         await store.txn(success=[EVENT_LOG.append(("order.updated", "", {}), *shop_news(one, [name])) for one in ids])
 
-    monkeypatch.setattr(owner, "_RECORDS_AT_ONCE", 100)
+    monkeypatch.setattr(following, "_RECORDS_AT_ONCE", 100)
     await happen("ship", 999)  # before the owner has asked
     kinds = (OwnerMailKind.ORDERS, OwnerMailKind.ATTENTION)
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com", "en", kinds))])

@@ -1,0 +1,132 @@
+"""Follows the event log, and turns its notifications (`rules/notifications.py`) into work for `sending.py`.
+
+A sale writes no job for its email. One step reads the new records of the log. Its transaction enqueues their emails in
+batches, collects the owner's notifications (`owner.py`), and advances the cursor by compare-and-set. So any number of
+processes may follow, each may be killed at any moment, and each email gets into exactly one batch.
+
+The cursor never waits for the mail server. Old events are deleted only after `catch_up`, also in a shop without a mail
+server. So no email leaves the log before it is in a batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final
+
+import structlog
+
+import kvstore
+from services.contracts.shop import OwnerMailKind
+from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
+from services.orders.records.damage import DAMAGED, readable, report_damage
+from services.orders.records.public_events import EVENT_LOG, DueEmail, news_in
+from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
+from services.shared.store.owners import Service, from_reserve
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode, revision_of
+from services.shared.work import jobs
+
+BATCH: Final = 16  # emails. They share one job and one read. A larger batch saves little, and a crash repeats it
+SUM_UP_EVERY_S: Final = 2.0  # alerts have no event, so they are polled
+_GATHER_S: Final = 0.1  # between two steps, so that a busy shop has full batches
+# Of the log: a few milliseconds of CPU time. A read has at most 1 MiB, so its emails fit into one transaction.
+_RECORDS_AT_ONCE: Final = 1000
+
+log = structlog.get_logger("services.orders")
+
+
+class NewsFollower:
+    """Follows the log. One per process. Without a mailer, it collects nothing for the owner."""
+
+    def __init__(self, store: kvstore.Client, *, has_mailer: bool) -> None:
+        self._store = store
+        self._has_mailer = has_mailer
+        self._summed_up_s = float("-inf")
+
+    async def keep_following(self) -> None:
+        """Follow the log until the task is cancelled."""
+        while True:
+            try:
+                page = await self._step()
+                if not page.records:
+                    await self._wait_for_event(page.revision)
+                elif not page.more:
+                    await asyncio.sleep(_GATHER_S)
+            except kvstore.KvError as error:
+                log.warning("new emails wait for the store", code=error.code)
+                await asyncio.sleep(SUM_UP_EVERY_S)
+            except Exception as error:  # no request would notice that this task has ended
+                log.error("new emails cannot be enqueued", exc_info=error)
+                await asyncio.sleep(SUM_UP_EVERY_S)
+
+    async def catch_up(self) -> None:
+        """Follow the log to its end. If another process wins the last step, the newest events may be left to it.
+        Raises `KvError`."""
+        while (await self._step()).more:
+            pass
+
+    async def _wait_for_event(self, revision: int) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with (
+                asyncio.timeout(SUM_UP_EVERY_S),
+                self._store.watch(prefix=EVENT_LOG.prefix, from_revision=revision + 1) as changes,
+            ):
+                await anext(changes)
+
+    async def _step(self) -> kvstore.RangeResult:
+        """Take the next records of the log, unless another process is faster. Return their read."""
+        store = self._store
+        owner, stored = await store.get_many((OWNER_KEY, UNSENT_KEY))
+        unsent = await self._unsent(stored)
+        page = await self._records_after(unsent.after.encode())
+        kinds = await self._wanted_kinds(owner)
+        emails: list[DueEmail] = []
+        for record in page.records:
+            unsent.after, news = record.key.decode(), news_in(record)
+            if news is None:
+                await report_damage(store, record.key)
+                continue
+            emails += news.emails
+            if owner is not None and record.mod_revision >= owner.create_revision:  # since the owner gave an address
+                collect(unsent, kinds, news.of_shop)
+        name = unsent.after.rpartition("/")[2]
+        writes = [
+            jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{name}-{at}", emails=emails[at : at + BATCH])
+            for at in range(0, len(emails), BATCH)
+        ]
+        sums_up = bool(kinds) and not page.more and time.monotonic() >= self._summed_up_s + SUM_UP_EVERY_S
+        if sums_up:
+            writes += await sum_up(store, unsent, kinds)
+        if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
+            # A full store must not stop this, because the deletion of old events waits for it.
+            success = [*writes, kvstore.Put(UNSENT_KEY, value), from_reserve(Service.ORDERS)]
+            sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], success)).succeeded
+        if sums_up:
+            self._summed_up_s = time.monotonic()
+        return page
+
+    async def _unsent(self, stored: kvstore.Record | None) -> Unsent:
+        """Return the cursor and the owner's notifications. If their record is damaged, continue from when it was
+        written: from the start of the log, customers would get the emails of weeks again."""
+        if stored is None:
+            return Unsent()
+        found = await readable(self._store, [stored], decode_unsent)
+        return found[0] if found else Unsent(kvstore.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
+
+    async def _records_after(self, key: bytes) -> kvstore.RangeResult:
+        while True:  # it repeats only after a stray record was moved away
+            start = max(EVENT_LOG.prefix, kvstore.key_after(key))
+            page = await self._store.range(start, EVENT_LOG.end, limit=_RECORDS_AT_ONCE)
+            if not await EVENT_LOG.move_stray(self._store, page.records):
+                return page
+
+    async def _wanted_kinds(self, owner: kvstore.Record | None) -> tuple[OwnerMailKind, ...]:
+        if owner is None or not self._has_mailer:
+            return ()
+        try:
+            return (await personal_data(self._store, Service.ORDERS).decode(StoredOwner, owner.value)).kinds
+        except DAMAGED:  # the emails to customers go on
+            await report_damage(self._store, owner.key)
+            return ()
