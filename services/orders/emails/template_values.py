@@ -193,6 +193,7 @@ def _country(code: str, language: str) -> str:
     return str(_locale(language).territories.get(code, code))
 
 
+@lru_cache(64)  # a new `Locale` loads its data again. Customers choose the language, so this needs a bound
 def _locale(language: str) -> Locale:
     try:
         return Locale.parse(language, sep="-")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import jinja2
+from markupsafe import Markup, escape
 
 from services.shared.emails.mailers import TEMPLATE_FAILED, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe
@@ -30,6 +31,11 @@ class Paragraph(NamedTuple):
 
     lines: list[str]
     url: str = ""
+
+    @property
+    def html(self) -> Markup:
+        """The escaped lines, with breaks between them. One call escapes all, because an order may have a hundred."""
+        return escape("\n".join(self.lines)).replace("\n", Markup("<br>"))
 
 
 def paragraphs_of(text: str) -> list[Paragraph]:
