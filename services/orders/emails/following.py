@@ -92,7 +92,7 @@ class NewsFollower:
             if owner is not None and record.mod_revision >= owner.create_revision:  # since the owner gave an address
                 collect(unsent, kinds, news.of_shop)
         name = unsent.after.rpartition("/")[2]
-        writes = [
+        writes: list[kvstore.Operation] = [
             jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{name}-{at}", emails=emails[at : at + BATCH])
             for at in range(0, len(emails), BATCH)
         ]
@@ -101,8 +101,8 @@ class NewsFollower:
             writes += await sum_up(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
             # A full store must not stop this, because the deletion of old events waits for it.
-            success = [*writes, kvstore.Put(UNSENT_KEY, value), from_reserve(Service.ORDERS)]
-            sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], success)).succeeded
+            writes += [kvstore.Put(UNSENT_KEY, value), from_reserve(Service.ORDERS)]
+            sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if sums_up:
             self._summed_up_s = time.monotonic()
         return page
