@@ -43,7 +43,7 @@ from services.orders.emails.sending import OrderEmails
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
-from services.orders.payments.declines import Declines
+from services.orders.payments.declines import CardLimit
 from services.orders.payments.waiting_requests import PaymentResults
 from services.orders.prices.pricing import Pricing
 from services.orders.privacy.erasure_reports import ErasureReports
@@ -130,8 +130,8 @@ def create_app(
         partial(verify_guest, store, orders.apply),
         partial(open_texts, store),
     )
-    declines = Declines(settings.declined_cards) if settings.declined_cards else None
-    images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, declines)
+    cards = CardLimit(store, settings.declined_cards)
+    images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
@@ -176,5 +176,5 @@ def create_app(
         messages = OrderEmails(store, settings.mailer, settings.templates, known)
         app.cleanup_ctx.append(beside(messages.worker.keep_running, drains_with=app))
         app.cleanup_ctx.append(beside(partial(keep_summing_up, store)))
-    app.on_shutdown.append(results.close)
+    app.on_shutdown.extend((results.close, cards.close))
     return app

@@ -12,6 +12,8 @@ Rules
   never replaces a leader whose link works.
 - Waiting calls send nothing. Small status requests look for the leader instead. So an outage does not load the cluster
   with copies of requests. When a link is ready, all waiting calls wake up.
+- Watches and local reads go to one node, the *replica*. It is the leader only if no other node is connected, or if the
+  last replica has just failed.
 - A link that failed is not tried again before a wait. A node of another cluster or of another protocol version is not
   used. If that is so for all nodes, or if a node refuses the access key, waiting calls fail at once. Later calls try
   again, because somebody may have started the right cluster, upgraded the node, or created the key.
@@ -73,6 +75,8 @@ RELAY_AFTER_S = 0.3
 REDIAL_AFTER_S = 1.5
 # Through a relay, a request takes one more round trip. So there is no hurry to leave it.
 DIRECT_EVERY_S = 5.0
+# After a replica has failed, the leader may take its place for this long. Perhaps no other node can serve.
+LEADER_AS_REPLICA_S = 5.0
 
 # If a handshake ended with one of these codes, the next one would too.
 HOPELESS_CODES = frozenset(
@@ -349,6 +353,7 @@ class Pool:
         self._leader: Link | None = None
         self._leader_term = 0
         self._replica: Link | None = None
+        self._spares_leader_from = 0.0
         self._relay: Link | None = None
         self._direct_from = 0.0  # when to try the direct way again, while a relay is used
         self._advertised: set[str] = set()  # the addresses of the members, as they know them
@@ -374,6 +379,8 @@ class Pool:
             if self._replica is None or self._replica.state is not LinkState.READY:
                 self._replica = self._any_ready()
             if self._replica is not None:
+                if self._replica is leader and self.loop.time() >= self._spares_leader_from:
+                    self._replica = self._any_follower() or leader
                 return self._replica
         elif route is Route.ANY:
             link = self._any_ready()
@@ -416,6 +423,7 @@ class Pool:
             return
         if link is self._replica:
             self._replica = None  # another node may be newer, or less busy
+            self._spares_leader_from = self.loop.time() + LEADER_AS_REPLICA_S
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
             self._leader_lost()  # the hint may be wrong or missing
@@ -627,6 +635,14 @@ class Pool:
 
     def _any_ready(self) -> Link | None:
         return self._next_of([link for link in self._links.values() if link.state is LinkState.READY])
+
+    def _any_follower(self) -> Link | None:
+        """Return a ready link other than the leader's. Begin to open those to the given endpoints, for next time."""
+        others, now = [link for link in self._links.values() if link is not self._leader], self.loop.time()
+        for link in others:
+            if link.given:
+                link.open(now)
+        return self._next_of([link for link in others if link.state is LinkState.READY])
 
     def _next_of(self, links: list[Link]) -> Link | None:
         if not links:

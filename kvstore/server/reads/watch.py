@@ -23,9 +23,10 @@ A slow watch costs almost nothing. It ends when the history that it needs next i
 listener closes its connection if the client reads nothing at all.
 
 Before a watch opens, this node must have every write that was acknowledged before. It asks the leader for this
-(`read_index`), once for all watches that wait. A watch that begins in the past needs no such barrier. A watch ends
-with a `Failure` that says why: its history is gone, this node stops, or it has known no leader for `LEADERLESS_S`.
-Without a leader, a watch would only look as if nothing happened.
+(`read_index`), once for all watches that wait. A watch that begins in the past needs no such barrier, and neither does
+one that may begin in the future: it is right whatever the newest revision is. A watch ends with a `Failure` that says
+why: its history is gone, this node stops, or it has known no leader for `LEADERLESS_S`. Without a leader, a watch would
+only look as if nothing happened.
 
 A watch needs the right to read its range. It is authorized when it opens, and again whenever access keys change, before
 the changes of the same entry or a later one are sent.
@@ -79,8 +80,8 @@ ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
 # time, if many watches match, or if the records before have to be found. A larger revision is read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
-# With more watches, most changes match one of them. To search this many keys takes about 2 ms.
-_FEW_WATCHES, _FEW_KEYS = 32, 4096
+# With more watches of prefixes and ranges, most changes match one of them. To search this many keys takes about 2 ms.
+_FEW_RANGES, _FEW_KEYS = 32, 4096
 # The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
 # How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
@@ -212,6 +213,15 @@ class _Index:
         self._keys: dict[bytes, dict[_Watch, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[_Watch, None]]] = {}
         self._ranges = IntervalTree()
+        self.wide: dict[_Watch, None] = {}  # those of prefixes and ranges
+
+    def watched(self, keys: list[bytes]) -> set[bytes]:
+        """Return the keys that match a watch. Costs a search for each of `wide`, and nothing for other watches."""
+        watched = self._keys.keys() & keys
+        keys.sort()
+        for watch in self.wide:
+            watched.update(keys[bisect_left(keys, watch.start) : bisect_left(keys, watch.end or _ABOVE_ALL_KEYS)])
+        return watched
 
     def matching(self, key: bytes) -> Iterator[_Watch]:
         pace(2 + len(self._prefixes))
@@ -246,7 +256,9 @@ class _Index:
     def add(self, watch: _Watch) -> None:
         if watch.end is None:
             self._keys.setdefault(watch.start, {})[watch] = None
-        elif watch.end == model.prefix_end(watch.start):
+            return
+        self.wide[watch] = None
+        if watch.end == model.prefix_end(watch.start):
             prefixes = self._prefixes.setdefault(len(watch.start), {})
             prefixes.setdefault(watch.start, {})[watch] = None
         elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
@@ -256,7 +268,9 @@ class _Index:
     def remove(self, watch: _Watch) -> None:
         if watch.end is None:
             _discard(self._keys, watch.start, watch)
-        elif watch.end == model.prefix_end(watch.start):
+            return
+        del self.wide[watch]
+        if watch.end == model.prefix_end(watch.start):
             prefixes = self._prefixes[len(watch.start)]
             _discard(prefixes, watch.start, watch)
             if not prefixes:
@@ -346,6 +360,7 @@ class WatchHub:
             reply(refusal(frame.id, error))
             return
         caller = self._machine().access.caller(connection.actor)
+        may_begin = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
         if self._stopped:
             reply(self._failure(frame.id, shutting_down()))
         elif self._leaderless:
@@ -355,7 +370,7 @@ class WatchHub:
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
         elif not self._usage.allows(WATCHES_MAX, caller):
             reply(self._failure(frame.id, share_used("the watches of this node")))
-        elif 0 < frame.from_revision <= self._revision + 1 and (frame.fingerprint or (0,))[0] <= self._revision:
+        elif may_begin and (frame.fingerprint or (0,))[0] <= self._revision:
             self._open_now(frame, reply, connection)
         else:
             self._arriving[connection, frame.id] = frame, reply, caller
@@ -442,6 +457,8 @@ class WatchHub:
         pace(_WATCH_US)
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
+            # Then history has nothing for it. A client that waits for the next change of a record is the usual case.
+            is_quiet = frame.end is None and 0 < self._machine().mod_revision(frame.start) < frame.from_revision
         except OSError as error:
             reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
             return
@@ -477,7 +494,7 @@ class WatchHub:
         self._usage.add(watcher.caller)
         self._index.add(watch)
         reply(codec.Watching(frame.id, first, self._machine().fingerprint))
-        if first > self._revision:
+        if first > self._revision or is_quiet:
             watch.state = _State.LIVE
         else:
             self._behind[watch] = None
@@ -557,20 +574,12 @@ class WatchHub:
 
     def _watched_keys(self, first: int) -> set[bytes] | None:
         """Return the keys that have changed from revision `first` on and match a watch, or None if there are too many
-        keys or watches. This costs far less than to go through the changes. So a few watches do not make the writes of
-        other keys dearer. Never pauses."""
-        watched: set[bytes] = set()
+        keys or ranges. This costs far less than to go through the changes. So watches do not make the writes of other
+        keys dearer. Never pauses."""
         if not self._count:
-            return watched
-        keys = self._machine().fresh_keys(first, _FEW_KEYS) if self._count <= _FEW_WATCHES else None
-        if not keys:
-            return None
-        keys.sort()
-        for watcher in self._watchers.values():
-            for watch in watcher.watches.values():
-                end = watch.start + b"\0" if watch.end is None else watch.end or _ABOVE_ALL_KEYS
-                watched.update(keys[bisect_left(keys, watch.start) : bisect_left(keys, end)])
-        return watched
+            return set()
+        keys = self._machine().fresh_keys(first, _FEW_KEYS) if len(self._index.wide) <= _FEW_RANGES else None
+        return self._index.watched(keys) if keys else None
 
     def _all_fall_behind(self, first: int, newest: int) -> None:
         """Let the live watches read the revisions from `first` to `newest` from history."""

@@ -207,19 +207,16 @@ class OrderEndpoints:
         if how is UNSET:
             return await place()
         how.check_allowed(call.caller_if_any)
-        if wait_s:
-            await self._results.begin()
-        response = await (self._results.with_card(user_id, buyer.network, place) if has_card else place())
+        response = await (self._results.cards.send(user_id, buyer.network, place, _payment_of) if has_card else place())
         if not wait_s or response.status != 201:
             return response
         placed = _decode_body(response.body)
         if not placed.total:
             return response
         key = part_key("payment", placed.id, 1)
-        is_new = not response.is_repeated
         try:
-            found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=is_new)
-            shown = paid_body(placed, found[0]) if found is not None and is_new else None
+            found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
+            shown = paid_body(placed, found[0]) if found is not None and not response.is_repeated else None
             if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 shown = order_body(decode_order(record.value))
         except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
@@ -552,6 +549,10 @@ class OrderEndpoints:
         if record is None or order is None or not may_see(call.caller, order.user_id):
             raise no_order()
         return order, record.mod_revision
+
+
+def _payment_of(placed: Response) -> bytes:
+    return part_key("payment", int(placed.location.rpartition("/")[2]), 1)
 
 
 def _has_result(payment: Payment, _: int) -> bool:

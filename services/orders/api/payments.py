@@ -232,7 +232,10 @@ class PaymentEndpoints:
         async def change() -> Response:
             return await self._budget.with_alert(self._orders.change(call.command, call.caller, id, pay))
 
-        return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
+        def key_of(created: Response) -> bytes:
+            return part_key("payment", id, int(created.location.rpartition("/")[2]))
+
+        return await (self._results.cards.send(call.caller.user_id, network, change, key_of) if has_card else change())
 
     @post(
         "/v1/orders/{id}/confirm-email",

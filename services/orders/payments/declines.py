@@ -10,90 +10,121 @@ while. A guest counts as a customer, by the IP address (`order/contacts.py`).
 - The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
   page ends without a payment. The provider limits the attempts on one page.
 
-Each process counts in its memory, but it sees the payments of all processes by its watch (`waiting_requests.py`). The
-declines are also in the store (`records/declined_cards.py`), and a process reads them when its watch begins. So a sale
-without a decline costs the store nothing. Cards that reach several processes in the same moment may pass before these
-hear of each other. The sender's wait is then longer by the same amount.
+Each process counts in its memory. It watches the store's list of all declines (`records/declined_cards.py`), but knows
+only the open cards that it has taken itself. It learns their results from waiting requests, or reads them before it
+refuses a card. So a card that pays costs the other processes nothing. Cards that reach several processes before the
+first ones are declined may pass together. The sender's wait is then longer by the same amount.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from services.orders.records.declined_cards import COUNTED_MS, OPEN, sender_of
-from services.orders.records.orders import Payment
+import structlog
+from aiohttp import web
+
+import kvstore
+from services.orders.records.damage import readable
+from services.orders.records.declined_cards import COUNTED_MS, DECLINED, OPEN, declined_since, sender_of
+from services.orders.records.orders import Payment, decode_payment
+from services.orders.rules.draft import WITHDRAWN
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
+from services.shared.store.idempotency import Response
+from services.shared.store.ids import now_ms
+from services.shared.store.records import revision_of
 
 DECLINED_CARDS: Final = 10  # of a customer in an hour, unless the operator sets another limit
 _CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined
 _HOUR_S: Final = COUNTED_MS / 1000
-_OPEN_MAX: Final = 100_000  # payments without a result, some 20 MB. Past this, further ones are not counted
+_OPEN_MAX: Final = 25_000  # cards without a known result, some 25 MB. Past this, the oldest ones are not counted
+# The newest declined cards that are read when the watch begins, some 20 MB. The first card waits for this read.
+_RECALLED_MAX: Final = 100_000
+
+log = structlog.get_logger("services.orders")
 
 
 class Declines:
-    """Counts declined cards. One per process. An IP address has the negative of its number as its name here,
-    because a guest has the same number."""
+    """Counts declined cards, without any I/O. An IP address has the negative of its number as its name here, because a
+    guest has the same number."""
 
     def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._clock_s = clock_s
         self._of_customer = Limit("declines", of_customer, _HOUR_S, clock_s)
         self._of_network = Limit("declines", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s)
         self._forgiven = {
             self._of_customer: Limit("forgiven", of_customer, _HOUR_S, clock_s),
             self._of_network: Limit("forgiven", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s),
         }
-        self._open: dict[bytes, tuple[int, ...]] = {}  # who has sent the payment, by its key
-        self._sending: dict[int, int] = {}  # open payments, and requests that may write one
+        # Since when a card is open, and who has sent it. Its name is the key of its payment, or stands for a request
+        # that may write one.
+        self._open: OrderedDict[object, tuple[float, tuple[int, ...]]] = OrderedDict()
+        self._open_of: dict[int, set[object]] = {}
+        self._listed_to = 0  # the revision of the newest entry of the store's list that is counted
 
-    def enter(self, user_id: int, network: int) -> None:
-        """Count a request with a card, until `leave`. `network` may be 0. Raises `Problem` `too_many_declines`."""
+    def wait_s(self, user_id: int, network: int) -> int:
+        """Return in how many seconds this sender may send a card, or 0. `network` may be 0."""
+        while self._open:  # an open card counts no longer than a declined one
+            name, (since_s, _) = next(iter(self._open.items()))
+            if len(self._open) < _OPEN_MAX and self._clock_s() < since_s + _HOUR_S:
+                break
+            self.close(name)
         senders = _senders(user_id, network)
+        return max(self._limit(who).wait_s(who, len(self._open_of.get(who, ())) + 1) for who in senders)
+
+    def open(self, name: object, user_id: int, network: int) -> None:
+        """Count a card without a result."""
+        self.close(name)
+        senders = _senders(user_id, network)
+        self._open[name] = self._clock_s(), senders
         for who in senders:
-            if wait_s := self._limit(who).wait_s(who, self._sending.get(who, 0) + 1):
-                detail = f"Wait {wait_s} s, or pay in another way"
-                raise Problem("too_many_declines", detail, headers={"Retry-After": str(wait_s)})
-        self._count(senders, 1)
+            self._open_of.setdefault(who, set()).add(name)
 
-    def leave(self, user_id: int, network: int) -> None:
-        self._count(_senders(user_id, network), -1)
+    def close(self, name: object) -> tuple[int, ...]:
+        """Stop counting an open card, and return its senders. There are none if it was not counted."""
+        _, senders = self._open.pop(name, (0.0, ()))
+        for who in senders:
+            self._open_of[who].remove(name)
+            if not self._open_of[who]:
+                del self._open_of[who]
+        return senders
 
-    def learn(self, key: bytes, payment: Payment) -> None:
-        """Update the counters for a payment that has changed."""
-        if not payment.flow.takes_cards:
-            return
+    def open_payments(self, user_id: int, network: int) -> list[bytes]:
+        """Return the keys of the payments that count for this sender as open."""
+        names = {name for who in _senders(user_id, network) for name in self._open_of.get(who, ())}
+        return [name for name in names if isinstance(name, bytes)]
+
+    def learn(self, key: bytes, payment: Payment, revision: int) -> None:
+        """Close a card if its payment has a result. A declined card stays open until it counts as declined."""
         if payment.state in OPEN:
-            if key not in self._open and len(self._open) < _OPEN_MAX:
-                senders = self._open[key] = _senders(payment.user_id, payment.network)
-                self._count(senders, 1)
             return
-        senders = self._open.pop(key, ())
-        self._count(senders, -1)
         if payment.authorised and not payment.is_unwanted:
-            for who in senders:
+            for who in self.close(key):
                 self._forgive(who)
+        elif revision <= self._listed_to or payment.failure == WITHDRAWN:
+            self.close(key)
 
-    def declined(self, key: bytes) -> None:
+    def declined(self, key: bytes, revision: int) -> None:
         """Count a new entry of the store's list."""
+        self._listed_to = revision
         for who in _senders(*sender_of(key)):
             self._limit(who).add(who, 1)
 
-    def recall(self, keys: Iterable[bytes]) -> None:
-        """Rebuild the counters from the entries of the last hour. They count as if they were new, so a restart never
-        gives a fraudster more attempts. But they count only up to the limit: the cards that paid in this hour are not
-        known."""
+    def recall(self, keys: Iterable[bytes], revision: int) -> None:
+        """Rebuild the counters from the entries of the last hour, as they were at a revision. They count as if they
+        were new, so a restart never gives a fraudster more attempts. But they count only up to the limit: the cards
+        that paid in this hour are not known."""
+        self._listed_to = revision
         self._of_customer.clear()
         self._of_network.clear()
         for key in keys:
             for who in _senders(*sender_of(key)):
                 if not self._limit(who).wait_s(who):
                     self._limit(who).add(who, 1)
-
-    def forget_open(self) -> None:
-        """Forget the payments without a result. Call it when the watch has ended: their results may be missed."""
-        while self._open:
-            self._count(self._open.popitem()[1], -1)
 
     def _forgive(self, who: int) -> None:
         limit = self._limit(who)
@@ -104,12 +135,84 @@ class Declines:
     def _limit(self, who: int) -> Limit:
         return self._of_customer if who > 0 else self._of_network
 
-    def _count(self, senders: tuple[int, ...], change: int) -> None:
-        for who in senders:
-            if count := self._sending.get(who, 0) + change:
-                self._sending[who] = count
-            else:
-                self._sending.pop(who)
+
+class CardLimit:
+    """Applies the limit to requests, and keeps its counts up to date. One per process. `of_customer` is the number of
+    declined cards in an hour, or 0 for no limit."""
+
+    def __init__(self, store: kvstore.Client, of_customer: int) -> None:
+        self._store = store
+        self._declines = Declines(of_customer) if of_customer else None
+        self._watching: asyncio.Task[None] | None = None
+        self._has_begun = asyncio.Event()  # the watch is established, or has failed
+
+    async def send(
+        self,
+        user_id: int,
+        network: int,
+        command: Callable[[], Awaitable[Response]],
+        payment_of: Callable[[Response], bytes],
+    ) -> Response:
+        """Carry out a command that sends a card, or opens a page for one. `payment_of` returns the key of the payment
+        that it has made. Raises `Problem` `too_many_declines`, and `KvError`."""
+        if (declines := self._declines) is None:
+            return await command()
+        await self._begin(declines)
+        if declines.wait_s(user_id, network):
+            await self._read_results(declines, declines.open_payments(user_id, network))
+            if wait_s := declines.wait_s(user_id, network):
+                detail = f"Wait {wait_s} s, or pay in another way"
+                raise Problem("too_many_declines", detail, headers={"Retry-After": str(wait_s)})
+        declines.open(request := object(), user_id, network)
+        try:
+            response = await command()
+        finally:
+            declines.close(request)
+        if response.status == 201 and not response.is_repeated:
+            declines.open(payment_of(response), user_id, network)
+        return response
+
+    def learn(self, key: bytes, payment: Payment, revision: int) -> None:
+        """Take note of a payment that a request has seen. That may save a read."""
+        if self._declines is not None:
+            self._declines.learn(key, payment, revision)
+
+    async def close(self, _: web.Application) -> None:
+        """End the watch. For aiohttp's `on_shutdown`."""
+        if self._watching is not None:
+            self._watching.cancel()
+            await asyncio.wait((self._watching,))
+
+    async def _read_results(self, declines: Declines, keys: list[bytes]) -> None:
+        for key, record in zip(keys, await self._store.get_many(keys), strict=True):
+            if record is None:  # the order cost nothing, or the store was restored
+                declines.close(key)
+            for payment in await readable(self._store, [record], decode_payment):
+                declines.learn(key, payment, revision_of(record))
+
+    async def _begin(self, declines: Declines) -> None:
+        """Return when the watch is established, or has failed. After a failure, the next card begins a new one."""
+        if self._watching is None or self._watching.done():
+            has_begun = self._has_begun = asyncio.Event()
+            self._watching = asyncio.create_task(self._watch(declines))
+            self._watching.add_done_callback(lambda _: has_begun.set())
+        await self._has_begun.wait()
+
+    async def _watch(self, declines: Declines) -> None:
+        try:
+            revision, keys = (await self._store.range(DECLINED)).revision, []
+            start, end = declined_since(now_ms()), kvstore.prefix_end(DECLINED)
+            async for record in self._store.scan(start, end, revision=revision, keys_only=True, reverse=True):
+                keys.append(record.key)
+                if len(keys) == _RECALLED_MAX:
+                    break
+            declines.recall(keys, revision)
+            async with self._store.watch(prefix=DECLINED, from_revision=revision + 1, deletes=False) as changes:
+                self._has_begun.set()
+                async for change in changes:
+                    declines.declined(change.key, change.revision)
+        except kvstore.KvError as error:
+            log.warning("the watch of declined cards has ended", code=error.code)
 
 
 def _senders(user_id: int, network: int) -> tuple[int, ...]:

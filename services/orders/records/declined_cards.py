@@ -10,10 +10,9 @@ from typing import Final
 
 import kvstore
 from services.contracts.states import IN_FLIGHT, PaymentState
-from services.orders.records.orders import PAYMENTS, Payment
+from services.orders.records.orders import Payment
 
-WATCHED: Final = PAYMENTS.removesuffix(b"/")  # the prefix of the payments and of this list: one watch brings both
-DECLINED: Final = WATCHED + b"-declined/"
+DECLINED: Final = b"orders/payment-declined/"
 COUNTED_MS: Final = 3_600_000
 OPEN: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # a payment without a result
 

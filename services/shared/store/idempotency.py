@@ -33,6 +33,7 @@ from typing import Final
 
 import msgspec
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 import kvstore
 from services.shared.problems import Problem
@@ -76,7 +77,8 @@ _encode_body = msgspec.msgpack.Encoder().encode
 class Response(Struct, frozen=True):
     """The response to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
     `is_repeated` is true if the response comes from the record of an earlier attempt. `body_arguments` has the
-    arguments with which a `MakeBody` returns the same body."""
+    arguments with which a `MakeBody` returns the same body. `revision` is that of the command's transaction, unless the
+    response is repeated."""
 
     status: int
     body: bytes
@@ -84,6 +86,7 @@ class Response(Struct, frozen=True):
     is_repeated: bool = False
     is_personal: bool = False
     body_arguments: tuple[int, ...] = ()
+    revision: int = 0
 
 
 class Attempt(Struct, frozen=True):
@@ -158,7 +161,7 @@ class IdempotentRequest:
                     raise
                 return await self._refuse(store, attempt.refused(refusal), make_body)
             if result.succeeded:
-                return attempt.response
+                return replace(attempt.response, revision=result.revision)
             stored, *others = result.ranges
             found = others if staff is None else staff.check(others)
             if stored.records:

@@ -332,6 +332,16 @@ async def test_local_reads_turn_to_another_replica(cluster: FakeCluster) -> None
         assert {frame.min_revision for frame in local} == {written.revision}
 
 
+async def test_the_replica_is_not_the_leader_while_a_follower_is_connected(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        pool = kv._loop_state().pool
+        pool._replica = pool.choose(Route.LEADER)
+        await until(lambda: pool.choose(Route.REPLICA) is not pool.choose(Route.LEADER))
+        await kv.get(b"a", level="local")
+        assert cluster.nodes[0].reads == []
+
+
 async def test_linearizable_reads_are_served_without_a_reachable_leader(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")

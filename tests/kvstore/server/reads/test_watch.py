@@ -127,6 +127,19 @@ def test_a_future_revision_on_request(setup: Setup) -> None:
     assert setup.asker.seen(1) == [(3, b"k"), (4, b"k")]
 
 
+def test_waiting_for_the_next_change_of_a_record_needs_no_barrier_and_no_history(setup: Setup) -> None:
+    setup.put(b"quiet", b"changed", b"changed", b"deleted")
+    setup.apply(Delete(b"deleted"))
+    for number, (key, first) in enumerate(((b"quiet", 2), (b"later", 7), (b"changed", 3), (b"deleted", 5)), 1):
+        frame = codec.Watch(number, key, None, first, False, True, True, True, WINDOW)
+        setup.hub.open(frame, setup.asker.sent.append, setup.asker)
+    assert (setup.raft.barriers, setup.hub.count, setup.hub.lagging) == ([], 4, 2)
+    setup.put(b"later", b"later", b"quiet")
+    setup.world.turn()
+    seen = [[revision for revision, _ in setup.asker.seen(number)] for number in (1, 2, 3, 4)]
+    assert seen == [[8], [7], [3], [5]]
+
+
 def test_a_used_up_window_parks_a_watch_and_history_serves_it_later(setup: Setup) -> None:
     big = bytes(WINDOW // 2)
     setup.watch(1, b"k", None)

@@ -13,8 +13,7 @@ from aiohttp import ClientResponse, web
 import kvstore
 from services.admin.audit.run import audit
 from services.orders.order import contacts
-from services.orders.payments.declines import Declines
-from services.orders.payments.waiting_requests import PaymentResults
+from services.orders.payments.declines import CardLimit
 from services.orders.records.orders import address_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -107,6 +106,20 @@ async def test_a_guest_needs_a_bare_email_and_cannot_pay_on_delivery(paid: PaidS
     await problem(later, 403, "payment_needs_account")
 
 
+async def test_cards_that_nobody_waits_for_count_until_they_have_paid(paid: PaidShop) -> None:
+    body = {**CUPS, "payment": {"token": "tok_ok"}}
+    await paid.stop_workers()
+    placed = await paid.did(paid.buyer, "/v1/orders", body)
+    later = await paid.did(paid.buyer, "/v1/orders", CUPS)
+    await paid.did(paid.buyer, f"/v1/orders/{later['id']}/payments", body["payment"])
+    await problem(await paid.say(paid.buyer, "/v1/orders", body), 429, "too_many_declines")
+    paid.start_workers(1)
+    for one in (placed, later):
+        await paid.becomes(one, state="confirmed")
+    for _ in range(2):
+        await paid.did(paid.buyer, "/v1/orders", body)
+
+
 async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidShop) -> None:
     stolen = {"token": "tok_stolen_card"}
     for _ in range(2):
@@ -124,10 +137,10 @@ async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidS
         return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
 
     assert [await with_account(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
-    restarted = PaymentResults(paid.shop.store, Declines(2))
+    restarted = CardLimit(paid.shop.store, 2)
     try:
         with pytest.raises(Problem, match="Wait"):
-            await restarted.with_card(paid.buyer.id, 0, pytest.fail)
+            await restarted.send(paid.buyer.id, 0, pytest.fail, pytest.fail)
     finally:
         await restarted.close(web.Application())
     assert [await with_account(await paid.shop.customer(), HOME) for _ in range(9)] == [201] * 8 + [429]

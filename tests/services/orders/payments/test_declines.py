@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+import itertools
 
-import pytest
 from msgspec.structs import replace
 
 from services.contracts.orders import CaptureMode
@@ -12,61 +11,56 @@ from services.contracts.states import PaymentState
 from services.orders.payments.declines import Declines
 from services.orders.records.declined_cards import record_decline
 from services.orders.records.orders import Payment
-from services.shared.problems import Problem
 
 SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
+FAILED, PAID = replace(SENT, state=PaymentState.FAILED), replace(SENT, state=PaymentState.CAPTURED, authorised=100)
+ENTRY = record_decline(FAILED)[1].key
+_revisions = itertools.count(1)
 
 
-def _end(declines: Declines, key: bytes, result: Payment) -> None:
-    declines.learn(key, result)
+def _ends(declines: Declines, result: Payment) -> None:
+    declines.open(b"card", 7, 0)
+    revision = next(_revisions)
     if not result.authorised:
-        declines.declined(record_decline(result)[1].key)
+        declines.declined(ENTRY, revision)
+    declines.learn(b"card", result, revision)
 
 
 def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_off() -> None:
     now_s = 0.0
     declines = Declines(2, lambda: now_s)
-
-    def ends(key: bytes, **result: Any) -> None:
-        declines.learn(key, SENT)
-        _end(declines, key, replace(SENT, **result))
-
-    def is_refused() -> None:
-        with pytest.raises(Problem) as refused:
-            declines.enter(7, 0)
-        assert refused.value.code == "too_many_declines"
-
-    def is_allowed() -> None:
-        declines.enter(7, 0)
-        declines.leave(7, 0)
-
-    declines.enter(7, 0)
-    declines.learn(b"of another process", SENT)
-    is_refused()
-    declines.leave(7, 0)
-    declines.forget_open()
     for key in (b"1", b"2"):
-        is_allowed()
-        ends(key, state=PaymentState.FAILED)
-    is_refused()
-    ends(b"3", state=PaymentState.CAPTURED, authorised=100)
-    is_allowed()
-    ends(b"4", state=PaymentState.FAILED)
-    is_refused()
-    now_s = 1800.0
-    is_allowed()
+        declines.open(key, 7, 0)
+        declines.learn(key, SENT, 1)
+    assert declines.wait_s(7, 0)
+    now_s += 3600
+    for _ in range(2):
+        assert not declines.wait_s(7, 0)
+        _ends(declines, FAILED)
+    assert declines.wait_s(7, 0)
+    _ends(declines, PAID)
+    assert not declines.wait_s(7, 0)
+    _ends(declines, FAILED)
+    assert declines.wait_s(7, 0)
+    now_s += 1800
+    assert not declines.wait_s(7, 0)
+
+
+def test_a_declined_card_counts_also_before_the_watch_of_the_list_has_brought_it() -> None:
+    declines = Declines(1, lambda: 0.0)
+    declines.open(b"card", 7, 0)
+    declines.learn(b"card", FAILED, 5)
+    assert declines.wait_s(7, 0) == 3600
+    declines.declined(ENTRY, 5)
+    declines.learn(b"card", FAILED, 5)
+    assert (declines.wait_s(7, 0), declines.open_payments(7, 0)) == (3600, [])
 
 
 def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
     declines, tested = Declines(10, lambda: 0.0), 0
-    with pytest.raises(Problem, match="Wait"):  # noqa: PT012
-        for tested in range(100):
-            for result in (
-                replace(SENT, state=PaymentState.FAILED),
-                replace(SENT, state=PaymentState.CAPTURED, authorised=1),
-            ):
-                declines.enter(7, 0)
-                declines.learn(b"%d" % tested, SENT)
-                declines.leave(7, 0)
-                _end(declines, b"%d" % tested, result)
-    assert tested + 1 == 20
+    for result in (FAILED, PAID) * 100:
+        if declines.wait_s(7, 0):
+            break
+        _ends(declines, result)
+        tested += result is FAILED
+    assert tested == 20

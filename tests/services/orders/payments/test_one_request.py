@@ -15,6 +15,8 @@ from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import waiting_requests
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
+from services.orders.records.declined_cards import DECLINED
+from services.orders.records.orders import part_key
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
@@ -91,6 +93,25 @@ async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_do
     await paid.stop_workers()
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     assert await is_shown(once, "tok_ok", "cancelling") == path
+
+
+async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_its_watch(paid: PaidShop) -> None:
+    wait = waiting_requests.PaymentResults.wait
+
+    async def late(results: waiting_requests.PaymentResults, request: Any, user_id: int, key: bytes, *more: Any) -> Any:
+        assert await wait(results, request, user_id, key, *more[:-1]) is not None  # the result is stored now
+        return await wait(results, request, user_id, key, *more)
+
+    with (
+        patch.object(waiting_requests.PaymentResults, "wait", late),
+        patch.object(kvstore.Client, "watch", autospec=True, side_effect=kvstore.Client.watch) as watch,
+        patch("services.orders.api.orders.order_body", side_effect=AssertionError("the watch has brought the result")),
+    ):
+        order = await paid.did(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
+    assert order["state"] == "confirmed"
+    watched = {call.kwargs.get("prefix") or call.args[1] for call in watch.call_args_list}
+    of_payments = {one for one in watched if one.startswith(b"orders/payment") and one != DECLINED}
+    assert of_payments == {part_key("payment", order["id"], 1)}
 
 
 async def test_a_stream_and_the_pages_of_a_list_have_the_events_without_records(paid: PaidShop) -> None:
@@ -201,7 +222,7 @@ async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: 
     assert app is not None
     eve = await paid.shop.customer()
     entered = patch.object(
-        waiting_requests.PaymentResults, "_enter", autospec=True, side_effect=waiting_requests.PaymentResults._enter
+        waiting_requests.PaymentResults, "_watch", autospec=True, side_effect=waiting_requests.PaymentResults._watch
     )
     began_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
