@@ -75,6 +75,7 @@ class Buyers:
         """`count` is how many will call `buy`. Unless they poll, `shop` needs a connection for each of them. With
         `two_requests`, the payment is not sent with the order."""
         self.paid = self.reads = 0
+        self.latencies_s: list[float] = []  # of each sale, until it was paid
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
@@ -102,11 +103,12 @@ class Buyers:
     async def buy(self) -> None:
         """Be one buyer, until no order is left. Raises BenchError if a request is refused or an order is not paid."""
         while await self.may_order.wait() and (order := next(self._orders, None)):
-            signed_in = self.authorization(order.customer)
+            signed_in, begun_s = self.authorization(order.customer), time.perf_counter()
             placed = await self._order_and_pay(order, signed_in)
             if placed.captured != placed.total:
                 await (self._poll(placed.id, signed_in) if self._polls else self._wait(placed, signed_in))
             self.paid += 1
+            self.latencies_s.append(time.perf_counter() - begun_s)
 
     def finish(self) -> None:
         """Begin no more sales."""

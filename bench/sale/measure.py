@@ -20,7 +20,7 @@ import uvloop
 from msgspec import Struct
 
 from bench.common import machine
-from bench.common.results import BenchError, Measurement
+from bench.common.results import BenchError, Measurement, percentile
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
@@ -206,6 +206,7 @@ class _Load:
             f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
         )
         counted, seconds = window or (sales, whole_s)
+        latencies_s = sorted(self._buyers.latencies_s[-counted:])
         return Measurement(
             system="",
             workload=WORKLOAD,
@@ -213,6 +214,8 @@ class _Load:
             seconds=seconds,
             operations=counted,
             per_second=counted / seconds,
+            p50_ms=percentile(latencies_s, 0.5) * 1000,
+            p99_ms=percentile(latencies_s, 0.99) * 1000,
             cpu_us_per_op={role: spent * 1e6 / sales for role, spent in used.items()},
             others_cores=max(0.0, busy - sum(used.values())) / whole_s,
         ), sales

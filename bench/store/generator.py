@@ -1,7 +1,8 @@
-"""The load generator: one process with many connections. Each has its own session and sends in a closed loop.
+"""The load generator: one process with many connections. Each sends in a closed loop.
 
-A connection keeps `pipeline` requests in flight, and sends the next one when a response arrives. It opens a session
-first and numbers its writes. So a write costs the store as much as that of a real client.
+A connection keeps `pipeline` requests in flight, and sends the next one when a response arrives. If it writes, it opens
+a session first and numbers its writes. So a write costs the store as much as that of a real client. If it reads, any
+node can serve it.
 
 This process shares its cores with the nodes that it measures, so it must be cheap. It does not use the client library.
 Requests are encoded beforehand, and a response is read with one `unpack` of a fixed layout. A response with another
@@ -172,10 +173,9 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(
-            codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
-            + codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession()))))
-        )
+        self._transport.write(codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION)))
+        if self._level is None:
+            self._transport.write(codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession())))))
 
     def connection_lost(self, error: Exception | None) -> None:
         if not self._closed.done() or not self.ready.done():
@@ -187,6 +187,9 @@ class Connection(asyncio.Protocol):
         self._transport.write(b"".join([self._request(_now()) for _ in range(self._generator.spec.pipeline)]))
 
     async def close_session(self) -> None:
+        if self._level is not None:
+            self._closed.set_result(None)
+            return
         self._id += 1
         frame = codec.Write(self._id, self._session, self._id, self._id, Raw(codec.encode_request(CloseSession())))
         self._transport.write(codec.encode_frame(frame))
@@ -269,6 +272,8 @@ class Connection(asyncio.Protocol):
         try:
             frame = codec.decode_server_frame(body)
             if isinstance(frame, codec.Welcome):
+                if self._level is not None:
+                    self.ready.set_result(None)
                 return None
             if isinstance(frame, codec.Answer):
                 result = codec.decode_result(frame.result)

@@ -47,16 +47,17 @@ def measure(
 ) -> Measurement:
     """Load one point and return the figures. Raises BenchError if a request is refused or the server ends.
 
-    `pids`: the processes whose CPU is reported, by their name in the report.
+    `pids`: the processes whose CPU is reported, by their name in the report. If `address` has several, with
+    commas between them, the generators take them in turn.
     """
     with ExitStack() as stack:
         # At most one process for each connection. The connections are shared evenly.
         count = min(load.generators, point.connections)
         shares = [point.connections // count + (turn < point.connections % count) for turn in range(count)]
-        children = []
+        children, addresses = [], address.split(",")
         for turn, share in enumerate(shares):
             spec = Spec(
-                address=address,
+                address=addresses[turn % len(addresses)],
                 kind=point.kind,
                 connections=share,
                 pipeline=point.pipeline,

@@ -1,0 +1,123 @@
+"""The command line of `python -m bench scale-out`, its rounds, and its tables."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from msgspec.structs import replace
+from rich.console import Console
+
+from bench.commands import compare, report
+from bench.common import machine, markdown
+from bench.common.arguments import absolute, between, some_of
+from bench.common.markdown import number
+from bench.common.results import Measurement, write_json
+from bench.scale_out.curves import CURVES, Curve, Settings
+from bench.scale_out.quota import SHARE_MIN, Quota
+from bench.visit.measure import Run
+
+# Four order services with this share keep about half of two cores busy, with the nodes, the provider and the load.
+_SHARE = 0.08
+_COUNTS = (1, 2, 4, 8, 16)  # a queue has 16 partitions, so further workers would get no jobs
+_FULL = 0.85  # of a machine, a core or a share. Above this, requests wait for it
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    parser.description = (
+        "Throughput with 1, 2 and 4 processes, each limited to a small share of a core. It needs the right to make "
+        "cgroups. docs/operate/scale.md has the details."
+    )
+    add("--curves", type=some_of(CURVES), default=tuple(CURVES), help=f"some of {','.join(CURVES)} (default: all)")
+    add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="of a core (default: %(default)s)")
+    add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="processes (default: %(default)s)")
+    add("--rounds", type=between(1, 100), default=3, help="how often each point is measured (default: %(default)s)")
+    add("--window", type=between(0.5, 600, float), help="seconds (default: 3 to 10, by the curve)")
+    add("--products", type=between(10, 99_999), default=Run().products, help="for visits (default: %(default)s)")
+    add("--bare", action="store_true", help="sales have no tax, shipping costs, coupon, invoice or emails")
+    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--json", type=Path, help="also write all results to this file")
+
+
+def run(options: argparse.Namespace, console: Console) -> int:
+    """Measure, print and return 0. Raises BenchError if a run fails or an audit finds something."""
+    say, quota = partial(console.out, highlight=False), Quota(options.share)
+    counts = [count for count in _COUNTS if count <= options.up_to]
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+        scratch = Path(name).resolve()
+        described = machine.describe(scratch)
+        result = compare.Comparison(machine=described, command=report.command_line(sys.argv[1:]), measurements=[])
+        parts = []
+        for name in options.curves:
+            curve, tell = CURVES[name], partial(say, f"{name}:")
+            settings = Settings(
+                quota=quota,
+                most=options.up_to,
+                window_s=options.window or curve.window_s,
+                products=options.products,
+                is_bare=options.bare,
+                directory=scratch / name,
+                say=tell,
+            )
+            settings.directory.mkdir()
+            points: dict[int, list[Measurement]] = {count: [] for count in counts}
+            with curve.running(settings) as measure:
+                for turn in range(options.rounds):
+                    for count in reversed(counts) if turn % 2 else counts:
+                        one = replace(measure(count), system=f"{count} of {' and '.join(curve.limited)}", round=turn)
+                        tell(f"round {turn + 1}, {one.system}: {number(one.per_second)}/s")
+                        points[count].append(one)
+                        result.measurements.append(one)
+            parts.append(describe(curve, points, quota.share, described.cores))
+    heading = f"\n{report.machine_line(described)}\n{result.command}: median (lowest to highest) of the rounds"
+    say(heading, *parts, report.noise(result.measurements), sep="\n\n")
+    write_json(options.json, result, console)
+    return 0
+
+
+def describe(curve: Curve, points: dict[int, list[Measurement]], share: float, cores: int) -> str:
+    """Return a curve as Markdown, with its warnings. `points` has the rounds for each number of processes. A ratio is a
+    throughput divided by that of one process in the same round."""
+    used = {count: _cores_used(rounds) for count, rounds in points.items()}
+    roles = list(used[max(used)])
+    limited = [role for role in roles if role.partition(" ")[0] in curve.limited]
+    others = [role for role in roles if role not in limited]
+
+    def column(count: int) -> Iterator[str]:
+        rounds = points[count]
+        yield compare.spread([one.per_second for one in rounds])
+        yield compare.spread([one.per_second / lone.per_second for one, lone in zip(rounds, points[1], strict=True)])
+        yield number(median(one.p50_ms or 0 for one in rounds))
+        yield number(median(one.p99_ms or 0 for one in rounds))
+        for role in limited:
+            yield f"{used[count][role] / share:.0%}" if int(role.partition(" ")[2]) <= count else ""
+        yield from (f"{used[count][role]:.2f}" for role in others)
+        yield f"{median(map(_machine_cores, rounds)):.2f}"
+
+    def warnings(count: int) -> Iterator[str]:
+        if (busy := max(map(_machine_cores, points[count]))) > _FULL * cores:
+            yield f"the machine was full ({busy:.2f} of {cores} cores), so the throughput is too low. Lower --share"
+        if max(used[count].get(role, 0) for role in limited) < _FULL * share:
+            yield "no limited process used up its share, so something else was the limit"
+
+    names = ["a second", "**ratio to one**", "p50 ms", "p99 ms", *(f"{role}: of its share" for role in limited)]
+    names += [*(f"{role}: cores" for role in others), f"whole machine: of {cores} cores"]
+    table = markdown.table(("", *map(str, points)), zip(names, *map(column, points), strict=True))
+    limits = f"Limited to {share:g} of a core each: {', '.join(limited)}. No other process was limited."
+    warned = [f"**Warning:** with {count}, {text}." for count in points for text in warnings(count)]
+    return "\n\n".join((f"**{curve.title}.** {limits}", table, *warned))
+
+
+def _cores_used(rounds: Sequence[Measurement]) -> dict[str, float]:
+    roles = rounds[0].cpu_us_per_op
+    return {role: median(one.cpu_us_per_op[role] * one.per_second / 1e6 for one in rounds) for role in roles}
+
+
+def _machine_cores(one: Measurement) -> float:
+    return sum(one.cpu_us_per_op.values()) * one.per_second / 1e6 + (one.others_cores or 0)

@@ -1,0 +1,74 @@
+"""Limits processes to a share of a core, with the CPU quota of Linux's control groups (cgroup v1 or v2).
+
+Each process gets a new group of its own. No existing group is changed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from bench.common.results import BenchError
+
+# A process that has used its quota stands still for the rest of a period. That must be far below an election timeout.
+PERIOD_US = 50_000
+SHARE_MIN = 1000 / PERIOD_US  # Linux takes no quota below 1 ms
+_HELP = "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`: see docs/operate/scale.md"
+
+
+class Quota:
+    """Gives processes `share` of a core each. Raises BenchError if this user cannot do that here."""
+
+    def __init__(self, share: float, proc: Path = Path("/proc/self")) -> None:
+        self.share = share
+        self._home, self._is_v1 = _own_group(proc)
+        # In v2, a group with processes cannot limit its children. So the new groups are children of an ancestor.
+        able = (one for one in (self._home, *self._home.parents) if self._is_v1 or _limits_children(one))
+        if (parent := next(able, None)) is None:
+            raise BenchError(f"no cgroup above {self._home} has the controller `cpu` for its children. {_HELP}")
+        self._parent = parent
+        if not os.access(parent / "cgroup.procs", os.W_OK):
+            raise BenchError(f"this user may not make a cgroup in {parent}. {_HELP}")
+
+    @contextmanager
+    def applied(self, pids: Iterable[int]) -> Iterator[None]:
+        """Limit children of this process during the block. Then move them back, and remove their groups."""
+        quota_us = round(self.share * PERIOD_US)
+        v1 = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
+        settings = v1 if self._is_v1 else {"cpu.max": f"{quota_us} {PERIOD_US}"}
+        with ExitStack() as stack:
+            for pid in pids:
+                group = self._parent / f"kvstore-bench-{pid}"
+                try:
+                    group.mkdir()
+                    stack.callback(self._remove, group)
+                    for name, value in {**settings, "cgroup.procs": pid}.items():
+                        (group / name).write_text(str(value))
+                except OSError as error:
+                    raise BenchError(f"cannot limit process {pid} in {group}: {error}. {_HELP}") from None
+            yield
+
+    def _remove(self, group: Path) -> None:
+        for pid in (group / "cgroup.procs").read_text().split():
+            with suppress(ProcessLookupError):  # it has just ended, and so left the group
+                (self._home / "cgroup.procs").write_text(pid)
+        group.rmdir()
+
+
+def _own_group(proc: Path) -> tuple[Path, bool]:
+    """Return the directory of this process's group for CPU time, and whether it is one of cgroup v1."""
+    mounts = [line.split() for line in (proc / "mounts").read_text().splitlines()]
+    groups = [line.split(":", 2) for line in (proc / "cgroup").read_text().splitlines()]
+    for kind, controller in (("cgroup", "cpu"), ("cgroup2", "")):
+        roots = [one[1] for one in mounts if one[2] == kind and controller in ("", *one[3].split(","))]
+        paths = [path for _, controllers, path in groups if controller in controllers.split(",")]
+        if roots and paths:
+            return Path(roots[0] + paths[0]), kind == "cgroup"
+    raise BenchError("this machine has no cgroups for CPU time, so no process can be limited")
+
+
+def _limits_children(group: Path) -> bool:
+    controllers = group / "cgroup.subtree_control"
+    return controllers.exists() and "cpu" in controllers.read_text().split()
