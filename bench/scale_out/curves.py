@@ -40,6 +40,8 @@ PAGES, ORDERS, WORKER, REPLICA = "pages", "orders", "worker", "replica"
 _VISITORS, _BUYERS, _READERS, _READS_IN_FLIGHT = 2, 16, 16, 16
 _KEYS = 2000
 _WARMUP_S = 1.0
+# About the CPU time of an order service for a sale, and for a bare one. They decide only how long a point takes.
+_SALE_S, _BARE_SALE_S = 0.003, 0.001
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -158,13 +160,17 @@ class _ShopOfSales(_Replicated):
 
 @contextmanager
 def _sales(settings: Settings) -> Iterator[Point]:
-    """Each point has a new shop, because an idle process would take a share of the jobs and emails."""
+    """Each point has a new shop, because an idle process would take a share of the jobs and emails.
+
+    A slow process completes its sales in bursts, so the count in a short window would be a matter of chance. Therefore
+    a point is a number of sales for each process, and lasts until their last webhook, invoice and email are done."""
     is_whole, demand = not settings.is_bare, orders.made_up()
-    run = sale.Run(is_priced=is_whole, has_documents=is_whole, warmup_s=_WARMUP_S, window_s=settings.window_s)
+    run = sale.Run(is_priced=is_whole, has_documents=is_whole)
+    each = max(_BUYERS, round(settings.window_s * settings.quota.share / (_SALE_S if is_whole else _BARE_SALE_S)))
     audited: set[int] = set()
 
     def point(count: int) -> Measurement:
-        sized = replace(run, buyers=_BUYERS * count, workers=count, is_audited=count not in audited)
+        sized = replace(run, sales=each * count, buyers=_BUYERS * count, workers=count, is_audited=count not in audited)
         audited.add(count)
         with tempfile.TemporaryDirectory(dir=settings.directory) as data:
             return sale.measure(_ShopOfSales(settings.quota), sized, demand, Path(data), settings.say)
