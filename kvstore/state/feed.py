@@ -178,6 +178,19 @@ class Feed:
         found = [batch for batch in self._fresh if after < batch.last_revision <= last]
         return found if found and found[0].first_revision <= after + 1 and found[-1].last_revision == last else None
 
+    def of_key(self, key: bytes, first: int) -> list[Changed] | None:
+        """Return the changes of one key from revision `first` on, without going through those of other keys. That needs
+        a record that is older, and was replaced at most once since. Otherwise return None. Raises `StorageFailed`."""
+        records = self._records
+        if (packed := records.get(key)) is None or first <= records.compacted_revision:
+            return None
+        if (revision := layout.mod_revision_of(packed)) < first:
+            return []
+        before = records.get_at(key, revision - 1)
+        if before is None or layout.mod_revision_of(before) >= first:
+            return None
+        return [Changed(key, revision, place_of(revision), place_of(revision + 1), packed, before, True)]
+
     def read(self, place: Place) -> Generator[Changed, None, None]:
         """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.
 

@@ -689,10 +689,9 @@ class Machine:
         )  # fmt: skip
         return codec.encode_result(page)
 
-    def mod_revision(self, key: bytes) -> int:
-        """Return the revision of a record's last change, or 0 if there is no such record. Raises `StorageFailed`."""
-        packed = self._records.get(key)
-        return 0 if packed is None else layout.mod_revision_of(packed)
+    def changes_of(self, key: bytes, first: int) -> list[Changed] | None:
+        """Return the changes of one key from revision `first` on, if its record tells them (`Feed.of_key`)."""
+        return self._feed.of_key(key, first)
 
     def fresh_changes(
         self, first: int, most: int, keys: Set[bytes] | None = None

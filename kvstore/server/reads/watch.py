@@ -10,6 +10,9 @@ A watch is only a position in the MVCC history of the store. No event is kept fo
   share of time (`TimeShares`). No change is matched against it. It waits for a credit, or in its connection's queue.
   Then it is behind.
 
+A client that waits for the next change of one record often begins a little in the past. If the record was replaced at
+most once since then, the watch gets that change from the record, and is live at once.
+
 One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
 A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
 longer than a slice.
@@ -457,8 +460,8 @@ class WatchHub:
         pace(_WATCH_US)
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
-            # Then history has nothing for it. A client that waits for the next change of a record is the usual case.
-            is_quiet = frame.end is None and 0 < self._machine().mod_revision(frame.start) < frame.from_revision
+            is_late = frame.end is None and 0 < frame.from_revision <= self._revision
+            missed = self._machine().changes_of(frame.start, frame.from_revision) if is_late else None
         except OSError as error:
             reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
             return
@@ -494,7 +497,14 @@ class WatchHub:
         self._usage.add(watcher.caller)
         self._index.add(watch)
         reply(codec.Watching(frame.id, first, self._machine().fingerprint))
-        if first > self._revision or is_quiet:
+        if first > self._revision:
+            watch.state = _State.LIVE
+        elif missed is not None and watch.has_room and watcher.account not in self._time.waiting:
+            for changed in missed:
+                if watch.wants_puts and changed.revision <= self._revision:  # a later one comes to the live watch
+                    watch.add(changed, event := self._machine().event(changed, watch.prev))
+                    pace(len(event) // _SENT_BYTES_PER_US)
+            watch.flush(place_of(self._revision + 1))
             watch.state = _State.LIVE
         else:
             self._behind[watch] = None

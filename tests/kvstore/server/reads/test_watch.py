@@ -128,16 +128,19 @@ def test_a_future_revision_on_request(setup: Setup) -> None:
 
 
 def test_waiting_for_the_next_change_of_a_record_needs_no_barrier_and_no_history(setup: Setup) -> None:
-    setup.put(b"quiet", b"changed", b"changed", b"deleted")
-    setup.apply(Delete(b"deleted"))
-    for number, (key, first) in enumerate(((b"quiet", 2), (b"later", 7), (b"changed", 3), (b"deleted", 5)), 1):
-        frame = codec.Watch(number, key, None, first, False, True, True, True, WINDOW)
+    setup.put(b"quiet", b"once", b"twice", b"deleted", b"untold")
+    setup.apply(Put(b"once", b""), Put(b"twice", b""), Put(b"twice", b""), Delete(b"deleted"), Put(b"new", b""))
+    setup.put(b"untold", told=False)
+    expected = {b"quiet": [14], b"once": [6, 15], b"untold": [11], b"twice": [7, 8], b"deleted": [9], b"new": [10]}
+    expected[b"later"] = [13]
+    for number, key in enumerate(expected, 1):
+        frame = codec.Watch(number, key, None, 13 if key == b"later" else 6, True, True, True, True, WINDOW)
         setup.hub.open(frame, setup.asker.sent.append, setup.asker)
-    assert (setup.raft.barriers, setup.hub.count, setup.hub.lagging) == ([], 4, 2)
-    setup.put(b"later", b"later", b"quiet")
+    assert (setup.raft.barriers, setup.hub.count, setup.hub.lagging) == ([], 7, 3)
+    setup.put(b"later", b"later", b"quiet", b"once")
     setup.world.turn()
-    seen = [[revision for revision, _ in setup.asker.seen(number)] for number in (1, 2, 3, 4)]
-    assert seen == [[8], [7], [3], [5]]
+    seen = {key: [revision for revision, _ in setup.asker.seen(number)] for number, key in enumerate(expected, 1)}
+    assert seen == expected
 
 
 def test_a_used_up_window_parks_a_watch_and_history_serves_it_later(setup: Setup) -> None:
