@@ -689,6 +689,10 @@ class Machine:
         )  # fmt: skip
         return codec.encode_result(page)
 
+    def changes_of(self, key: bytes, first: int) -> list[Changed] | None:
+        """Return the changes of one key from revision `first` on, if its record tells them (`Feed.of_key`)."""
+        return self._feed.of_key(key, first)
+
     def fresh_changes(
         self, first: int, most: int, keys: Set[bytes] | None = None
     ) -> list[Changed | LargeRevision] | None:
