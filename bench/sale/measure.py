@@ -137,7 +137,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         finally:  # if a process has ended, that is the better message
             provider.check()
             system.check()
-        if run.retention_s and isinstance(system, OurShop):
+        if run.retention_s and not run.sales and isinstance(system, OurShop):
             say(system.check_retention())
         if run.is_audited:
             say(f"the audit is clean: {system.audit(run.aged + sales)}")
