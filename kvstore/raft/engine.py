@@ -18,6 +18,10 @@ The engine elects, replicates and commits. kvstore replaces these parts of it:
 - **Applying**: the node applies entries. The stock engine would tell all peers about each commit at once, and each peer
   would respond. Under load, the next append brings the same news a moment later. So here a commit only moves the next
   heartbeat forward (`NOTICE_DELAY_S`).
+- **Lone entries**: a commit needs only a majority. If one entry follows the other closely, and the one before is
+  acknowledged, only the fastest majority gets it at once. The other peers get several entries together, which saves
+  them and the leader most of their messages and syncs. If a fast peer stalls, the others get the entry after
+  `NOTICE_DELAY_S`, and whoever acknowledges first takes its place. This only delays messages, which Raft allows.
 - **Ticks**: a whole tick is costly, so it runs only if it can have an effect. An acknowledgement of entries that are
   committed already needs none, and neither does a proposal.
 
@@ -55,7 +59,7 @@ PYSYNCOBJ_VERSION = "0.3.17"
 # Larger than our largest entry (1.5 MiB) with its batch, so the engine never splits an entry.
 APPEND_BYTES_MAX = 2 * 1024 * 1024
 # Peers hear of a commit after this time at the latest. It is longer than a client takes to send its next write after a
-# response. A replica's local reads may be this much older.
+# response. A replica's local reads may be this much older, and twice as much if it gets its entries together.
 NOTICE_DELAY_S = 0.005
 
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
@@ -229,6 +233,11 @@ class Engine:
         self._heartbeat_s = heartbeat_s
         self._count_at = -math.inf  # when a leader must next count its peers: for a commit, and for its quorum
         self._notice_at = -math.inf  # the heartbeat that was moved forward last
+        self._sent_index = 0  # the newest entry that was sent to any peer
+        self._fastest: list[Node] = []  # the voters that have acknowledged it, in this order
+        self._sent_to_all_index = 0
+        self._race_at = -math.inf  # from then on, the next entry goes to all peers, which shows the fastest ones
+        self._skipped: set[Node] = set()  # the peers that were left out of the last appends
         module = _private_copy()
         replaced = {
             "createJournal": lambda _file: _journal_of(wal, members_changed),
@@ -260,6 +269,8 @@ class Engine:
         core._SyncObj__commandsQueue = self._proposed
         core._SyncObj__tryLogCompaction = lambda: None
         core._SyncObj__applyLogEntries = self._note_commit
+        self._send_to_connected = core._SyncObj__sendAppendEntries
+        core._SyncObj__sendAppendEntries = self._send_appends
         core._SyncObj__needLoadDumpFile = False
         core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex = max(1, applied_index)
         core._SyncObj__raftElectionDeadline = math.inf
@@ -269,9 +280,38 @@ class Engine:
         core = self._core
         if core._SyncObj__raftLastApplied < core._SyncObj__raftCommitIndex:
             core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex
-            self._notice_at = min(self.next_heartbeat, self._clock.monotonic() + NOTICE_DELAY_S)
-            core._SyncObj__newAppendEntriesTime = self._notice_at
+            self._notify_soon()
         return False
+
+    def _notify_soon(self) -> None:
+        self._notice_at = min(self.next_heartbeat, self._clock.monotonic() + NOTICE_DELAY_S)
+        self._core._SyncObj__newAppendEntriesTime = self._notice_at
+
+    def _send_appends(self) -> None:
+        """Send each peer the entries that it lacks, or a heartbeat. A lone entry goes only to the fastest majority."""
+        connected: set[Node] = self._core._SyncObj__connectedNodes
+        last_index = self.wal.last_index
+        self._skipped = self._not_needed() if last_index != self._sent_index else set()
+        if last_index != self._sent_index:
+            self._sent_index, self._fastest = last_index, []
+        connected -= self._skipped
+        self._send_to_connected()
+        if self._skipped:
+            connected |= self._skipped
+            self._notify_soon()
+        else:
+            self._sent_to_all_index = last_index
+
+    def _not_needed(self) -> set[Node]:
+        """Return the peers that may get the new entry later. A peer that is catching up is never among them."""
+        core, now = self._core, self._clock.monotonic()
+        connected, next_indexes = core._SyncObj__connectedNodes, core._SyncObj__raftNextIndex
+        needed = (len(core._SyncObj__otherNodes) + 1) // 2
+        fastest = self._fastest[:needed]
+        if now >= self._race_at or not 0 < len(fastest) == needed or not connected.issuperset(fastest):
+            self._race_at = now + NOTICE_DELAY_S
+            return set()
+        return {node for node in connected.difference(fastest) if next_indexes.get(node, 0) > self._sent_to_all_index}
 
     # --- the state of the engine --------------------------------------------------------------------------------------
 
@@ -327,7 +367,7 @@ class Engine:
             core._SyncObj__lastResponseTime.setdefault(node, now)
         core._SyncObj__otherNodes = voting
         core._SyncObj__readonlyNodes = learning
-        self._count_at = -math.inf
+        self._count_at = self._race_at = -math.inf
 
     def set_connected(self, peer: str, connected: bool) -> None:
         """Allow or forbid the engine to send to a peer."""
@@ -366,7 +406,11 @@ class Engine:
             next_indexes[node] = before
         if success and next_index > core._SyncObj__raftCommitIndex + 1:
             self._count_at = -math.inf
-        if success and node in core._SyncObj__connectedNodes and next_indexes[node] <= self.wal.last_index:
+        has_newest = success and next_index > self._sent_index
+        if has_newest and node in core._SyncObj__otherNodes and node not in self._fastest:
+            self._fastest.append(node)
+        may_send = node in core._SyncObj__connectedNodes and node not in self._skipped
+        if success and may_send and next_indexes[node] <= self.wal.last_index:
             # The peer catches up, and gets a part in each iteration. Otherwise the next part would wait for a
             # heartbeat.
             core._SyncObj__newAppendEntriesTime = -math.inf
@@ -377,9 +421,9 @@ class Engine:
         self._core._SyncObj__onMessageReceived(self._node(self.name), message)
 
     def tell_commit(self) -> None:
-        """If the peers were not told the newest commit index yet, tell them now. A peer needs it to serve a read."""
+        """If a peer was not sent the newest entries or commit index yet, send them now. It needs them for a read."""
         if self.is_leader and self._notice_at == self.next_heartbeat:
-            self._core._SyncObj__sendAppendEntries()
+            self._send_appends()
 
     def queue_proposal(self, entry: bytes) -> None:
         """Have the next tick append `entry` to the log, if this node still leads then (see `drop_proposals`)."""

@@ -63,7 +63,7 @@ from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.admission_control import AdmissionControl
-from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
+from kvstore.server.writes.batcher import Batcher
 from kvstore.server.writes.intents import WriteIntents
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
@@ -136,6 +136,12 @@ _CHECKED_BY_LEADER = frozenset(
 )
 
 RaftFactory = Callable[[ServerOptions, Environment, str, Log], RaftNode]
+
+
+def _with_request(write: codec.Write, mutation: model.Mutation) -> tuple[codec.Write, model.Mutation]:
+    """Return the write with another request, and that request as the followers will decode it."""
+    encoded = codec.encode_request(mutation)
+    return msgspec.structs.replace(write, request=msgspec.Raw(encoded)), codec.decode_mutation(encoded)
 
 
 class ServerNode:
@@ -439,7 +445,7 @@ class ServerNode:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
             if type(mutation) in _CHECKED_BY_LEADER:
-                frame = self._check_or_rewrite(frame, mutation, actor)
+                frame, mutation = _with_request(frame, self._check_or_rewrite(mutation, actor))
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
@@ -461,33 +467,29 @@ class ServerNode:
             return
         if self._intents.granted:
             if type(mutation) is model.RunCommands and mutation.defers:
-                sent, mutation = mutation, self._intents.defer(mutation, actor)
-                if mutation is not sent:
-                    frame = msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(mutation)))
+                if (deferred := self._intents.defer(mutation, actor)) is not mutation:
+                    frame, mutation = _with_request(frame, deferred)
             elif self._intents.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
                 return
         self._submit(frame, mutation, reply, actor)
 
     def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         if self._access.caller(actor) == ADMINS:
-            self._batcher.submit(
-                frame, reply, actor, queue_of(mutation, self._access.account(actor)), operations_in(mutation)
-            )
+            self._batcher.submit(frame, mutation, reply, actor, self._access.account(actor))
         else:
             self._screening.submit(frame, mutation, reply, actor)
 
-    def _check_or_rewrite(self, frame: codec.Write, mutation: model.Mutation, actor: int) -> codec.Write:
+    def _check_or_rewrite(self, mutation: model.Mutation, actor: int) -> model.Mutation:
         """Return a compaction that need not wait, or the note of a backup with this node's time. Otherwise raises
         `Refused`."""
         if isinstance(mutation, model.Compact):
             if self._access.caller(actor) == ADMINS and self._reads.followers.hold_back(mutation.revision):
                 why = "a follower of backups has not saved these revisions yet; ask again in a moment"
                 raise Refused(why, code="backup_behind")
-            return frame
+            return mutation
         if not isinstance(mutation, model.NoteBackup):
             raise Refused("only the leader itself may propose this")
-        note = msgspec.structs.replace(mutation, clock_ms=self._env.clock.wall_ms())
-        return msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(note)))
+        return msgspec.structs.replace(mutation, clock_ms=self._env.clock.wall_ms())
 
     def _read(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:
         try:
@@ -794,7 +796,15 @@ class ServerNode:
         self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.real_time)
         self._command_clock.observe(self.machine.command_time)
         self._batcher = Batcher(
-            env, raft, self._log_clock, self._command_clock, self._failure, self._backpressure, self._slow, self.time
+            env,
+            raft,
+            self.machine.proposed,
+            self._log_clock,
+            self._command_clock,
+            self._failure,
+            self._backpressure,
+            self._slow,
+            self.time,
         )
         self._screening = AdmissionControl(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(

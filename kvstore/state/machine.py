@@ -73,7 +73,7 @@ from kvstore.state.access.keys import (
 from kvstore.state.access.rights import Rights
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
-from kvstore.state.entries import decode_entry
+from kvstore.state.entries import ProposedEntries
 from kvstore.state.export import Export
 from kvstore.state.extension import Extension, ReadContext
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
@@ -168,6 +168,7 @@ class Machine:
         "extension",
         "is_applying",
         "paused_read",
+        "proposed",
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention) -> None:
@@ -177,6 +178,7 @@ class Machine:
         self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
         self.paused_read = Slices()
         """Runs the read that may be paused now. `restore` and `close` cancel it."""
+        self.proposed = ProposedEntries()
         self._open_storage = open_storage
         self._retention = retention
         self.extension = extension
@@ -326,7 +328,7 @@ class Machine:
 
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
         """Execute the requests of a DATA entry in order, and commit their changes. Returns their responses."""
-        entry = decode_entry(index, payload)
+        entry, authorized = self.proposed.decode(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
         view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
@@ -341,7 +343,7 @@ class Machine:
         respond = results.append
         size_bytes = retries = 0
         changes = view.changes
-        for item in paced(entry.items, _REQUEST_US):
+        for item, allowed_by in zip(paced(entry.items, _REQUEST_US), authorized, strict=False):
             request = item.request
             kind = type(request)
             if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
@@ -372,8 +374,9 @@ class Machine:
                     respond(admitted)
                     continue
                 session = admitted
-            # Authorize, and execute.
-            if not rights.is_admin and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
+            # Authorize, unless these rights have allowed the request before it entered the log. Then execute.
+            is_allowed = rights.is_admin or rights is allowed_by
+            if not is_allowed and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
                 response = denied
             elif kind in _OPERATIONS:
                 response = execute(view, request)  # type: ignore[arg-type]

@@ -9,7 +9,8 @@
   (`client/transport/session.py`).
 - A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
 
-Nothing here authorizes a write. The state machine does that, at the write's position in the log.
+The rights at the write's position in the log decide. If they are still those that have allowed it here, the leader's
+state machine does not repeat the check (`state/entries.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
 from kvstore.server.requests.replies import Reply, holding, share_used
-from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
+from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
@@ -80,6 +81,7 @@ class AdmissionControl:
             self._barrier()
 
     def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+        """Give the batcher a write that the present rights of its client have just allowed."""
         access = self._machine().access
         rights = access.rights(actor)
         if rights is not None and not rights.puts:
@@ -90,7 +92,7 @@ class AdmissionControl:
                 reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
-        self._batcher.submit(write, reply, actor, queue_of(mutation, access.account(actor)), operations_in(mutation))
+        self._batcher.submit(write, mutation, reply, actor, access.account(actor), rights)
 
     def _barrier(self) -> None:
         if self._barrier_under_way or not self._suspected:

@@ -16,6 +16,8 @@ Rules
   effect, unless its code is `outcome_unknown`.
 - The queues are bounded. When they are long, backpressure stops the listeners from reading (`on_pressure`). When they
   are full, further requests are refused (`overloaded`).
+- The state machine gets the decoded requests of each proposed entry, so the leader decodes them only once
+  (`state/entries.py`).
 
 There is no task and no future for each request: only a list of requests, a list of waiting clients, and one callback
 for each entry. The batcher does not validate requests (the node has done it), and it never retries one.
@@ -23,7 +25,6 @@ for each entry. The batcher does not validate requests (the node has done it), a
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -37,7 +38,9 @@ from kvstore.server.requests.replies import Reply, not_leading, share_used, shut
 from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
-from kvstore.state.access.keys import NOBODY
+from kvstore.state.access.keys import NOBODY, NODE
+from kvstore.state.access.rights import Rights
+from kvstore.state.entries import ProposedEntries
 from kvstore.state.extension import CommandClock
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
@@ -53,6 +56,9 @@ ENTRY_OPERATIONS_MAX = 512
 IN_FLIGHT_MAX = 4
 # The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
 _ITEM_OVERHEAD_BYTES = 32
+# A decoded request may take twenty times the memory of its bytes. So if more than this waits, further requests wait
+# only as bytes, and their entries are decoded when they are applied. The entries in flight come on top.
+DECODED_BYTES_MAX = ENTRY_BYTES_MAX
 
 # Reading stops when about a second of work waits. One client, or one access key, cannot have so much in flight.
 WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 32_768, 16_384
@@ -71,7 +77,7 @@ _HOLD_S = 3.0
 _HOLD_POLL_S = 0.01
 
 
-def operations_in(request: model.Mutation) -> int:
+def _operations_in(request: model.Mutation) -> int:
     """Return how many operations a request names: a measure of the time to apply it, at least 1.
 
     Nested transactions and ranges count as one. Their work is counted, and cut into slices, when they are applied.
@@ -83,20 +89,22 @@ def operations_in(request: model.Mutation) -> int:
     return 1
 
 
-def queue_of(request: model.Mutation, account: int) -> int:
+def _queue_of(request: model.Mutation, account: int) -> int:
     """Return the queue for a write that this access key has sent (`Access.account`)."""
     kind = type(request)
     return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
 
 class _Entry:
-    """Requests that travel together, and the clients that wait for them."""
+    """Requests that travel together, and the clients that wait for them. `decoded` and `allowed_by` may lack some."""
 
-    __slots__ = ("began", "items", "operations", "size_bytes", "waiters")
+    __slots__ = ("allowed_by", "began", "decoded", "items", "operations", "size_bytes", "waiters")
 
     def __init__(self, began: float) -> None:
         self.began = began
         self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
+        self.decoded: list[codec.BatchItem] = []
+        self.allowed_by: list[Rights | None] = []
         self.waiters: list[tuple[int, Reply]] = []
         self.size_bytes = self.operations = 0
 
@@ -108,6 +116,7 @@ class Batcher:
         self,
         env: Environment,
         raft: RaftNode,
+        proposed: ProposedEntries,
         log_clock: LogClock,
         command_clock: CommandClock,
         failure: Callable[[int, KvError], codec.Failure],
@@ -118,6 +127,7 @@ class Batcher:
         """`failure(id, error)` makes the response for an error. It adds the leader's address if that helps."""
         self._env = env
         self._raft = raft
+        self._proposed = proposed
         self._log_clock = log_clock
         self._command_clock = command_clock
         self._failure = failure
@@ -155,10 +165,19 @@ class Batcher:
         return self._in_flight
 
     def submit(
-        self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
+        self,
+        write: codec.Write,
+        mutation: model.Mutation,
+        reply: Reply,
+        actor: int = NOBODY,
+        account: int = ADMINS,
+        allowed_by: Rights | None = None,
     ) -> None:
-        """Take a write that was validated before. `actor` is who sent it (`state/access/keys.py`), and `caller` is
-        whose queue it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
+        """Take a write that was validated before. `mutation` must be what its request decodes to.
+
+        `actor` is who sent it (`state/access/keys.py`), and `account` is whose queue it joins (`Access.account`).
+        `allowed_by` are the rights for which `Machine.refusal_of_write` has found no refusal.
+        """
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
@@ -167,6 +186,7 @@ class Batcher:
             waiting = f"{self._waiting_requests} writes of {self._waiting_bytes} bytes wait already"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
+        caller, operations = _queue_of(mutation, account), _operations_in(mutation)
         queue = self._queues.get(caller)
         if queue is None:
             queue = self._queues[caller] = deque([_Entry(self._env.clock.monotonic())])
@@ -183,6 +203,9 @@ class Batcher:
             entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
         else:
             entry.items.append(codec.RawBatchItem(session, seq, acked_below, request))
+        if self._waiting_bytes + size <= DECODED_BYTES_MAX:
+            entry.decoded.append(codec.BatchItem(session, seq, acked_below, mutation, actor))
+            entry.allowed_by.append(allowed_by)
         entry.waiters.append((write.id, reply))
         entry.size_bytes += size
         entry.operations += operations
@@ -193,6 +216,11 @@ class Batcher:
             self._env.scheduler.call_soon(self._propose_waiting)
         if not self._backpressure:
             self._update_backpressure()
+
+    def submit_own(self, mutation: model.Mutation, reply: Reply) -> None:
+        """Take a write of this node itself. It has no session."""
+        encoded = codec.encode_request(mutation)
+        self.submit(codec.Write(0, 0, 0, 0, Raw(encoded)), codec.decode_mutation(encoded), reply, NODE)
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
         """Call `work` when as many writes have completed as are pending now. That may be at once. If only the
@@ -262,27 +290,36 @@ class Batcher:
         if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
             self._first_in.clear()
         self._first_in[callers[0]] = self.proposed_entries
-        entry, taken = _Entry(math.inf), list[int]()
-        for caller in callers:
-            queue = self._queues[caller]
-            part = queue[0]
+        entry, taken = self._pop(callers[0]), callers[:1]
+        for caller in callers[1:]:
+            part = self._queues[caller][0]
             size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
-            if taken and (size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX):
+            if size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX:
                 continue
+            self._pop(caller)
             entry.began = min(entry.began, part.began)
             entry.items += part.items
+            entry.decoded += part.decoded
+            entry.allowed_by += part.allowed_by
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
             taken.append(caller)
-            queue.popleft()
-            if not queue:
-                del self._queues[caller]
         self._forget_waiting(entry)
         return entry, taken
 
+    def _pop(self, caller: int) -> _Entry:
+        queue = self._queues[caller]
+        if len(queue) == 1:
+            del self._queues[caller]
+        return queue.popleft()
+
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
-        clocks = self._command_clock.stamp()
-        payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
+        clocks, log_time_ms = self._command_clock.stamp(), self._log_clock.stamp()
+        payload = codec.encode_batch(log_time_ms, entry.items, self.entry_version, clocks)
+        number = self.proposed_entries
+        if len(entry.decoded) == len(entry.items):
+            batch = codec.Batch(self.entry_version, log_time_ms, tuple(entry.decoded), clocks)
+            self._proposed[number] = payload, (batch, entry.allowed_by)
         self._in_flight += 1
         for caller in callers:
             self._under_way[caller] += 1
@@ -293,6 +330,7 @@ class Batcher:
         self._proposed_open += len(waiters)
 
         def applied(results: Any, error: KvError | None) -> None:
+            self._proposed.pop(number, None)
             self._in_flight -= 1
             for caller in callers:
                 self._under_way[caller] -= 1

@@ -11,15 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec import Raw
-
 from kvstore.protocol import codec, model, versions
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.writes.batcher import Batcher
 from kvstore.server.writes.log_clock import LogClock
-from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
@@ -30,8 +27,6 @@ _INTERVAL_S = 1.0
 _FIRST_LOOK_S = 0.1
 
 _RAISING = "raising the cluster's version"
-_EXPIRE_SESSIONS = Raw(codec.encode_request(model.ExpireSessions()))
-_EXPIRE_LEASES = Raw(codec.encode_request(model.ExpireLeases()))
 
 
 class Maintenance:
@@ -80,38 +75,38 @@ class Maintenance:
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
             if self._machine().log_time_due(now_ms):
-                self._begin("writing down log time", _EXPIRE_LEASES)  # it ends only leases that are due
+                self._begin("writing down log time", model.ExpireLeases())  # it ends only leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
             if revision is not None and not self._followers.hold_back(revision):
-                self._begin("compacting history", Raw(codec.encode_request(model.Compact(revision))))
+                self._begin("compacting history", model.Compact(revision))
             self._care_for_access()
 
     def _raise_version(self) -> None:
         common = min(self._raft.status().common_version, versions.VERSION)
         if common > self._machine().version:
-            self._begin(_RAISING, Raw(codec.encode_request(model.RaiseVersion(common))))
+            self._begin(_RAISING, model.RaiseVersion(common))
 
     def _care_for_access(self) -> None:
         """Create an admin key that is wanted, and expire old secrets."""
         access = self._machine().access
         wanted = self._admin_keys.wanted(access)
         if wanted is not None:
-            self._begin("creating an admin key", Raw(codec.encode_request(wanted)))
+            self._begin("creating an admin key", wanted)
         due = access.due_secret(self._log_clock.now_ms())
         if due is not None:
-            self._begin("expiring a secret", Raw(codec.encode_request(due)))
+            self._begin("expiring a secret", due)
 
     def _expire_leases(self) -> None:
         """Expire the leases that are due. If one entry cannot expire them all, the next follows at once."""
         if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
-            self._begin("expiring leases", _EXPIRE_LEASES, self._expire_leases)
+            self._begin("expiring leases", model.ExpireLeases(), self._expire_leases)
 
     def _expire_sessions(self) -> None:
         if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
-            self._begin("expiring sessions", _EXPIRE_SESSIONS, self._expire_sessions)
+            self._begin("expiring sessions", model.ExpireSessions(), self._expire_sessions)
 
-    def _begin(self, task: str, request: Raw, again: Callable[[], None] | None = None) -> None:
+    def _begin(self, task: str, request: model.Mutation, again: Callable[[], None] | None = None) -> None:
         if task in self._under_way:
             return
         self._under_way.add(task)
@@ -122,7 +117,7 @@ class Maintenance:
             if again is not None and isinstance(response, codec.Answer) and self._countdown.runs:
                 self._env.scheduler.call_soon(again)
 
-        self._batcher.submit(codec.Write(0, 0, 0, 0, request), done, NODE)
+        self._batcher.submit_own(request, done)
 
     def _note(self, task: str, response: codec.ServerFrame) -> None:
         """Log a failure, unless this node is stopping. The task is tried again a second later if it is still due."""

@@ -20,7 +20,6 @@ from msgspec import Raw
 from kvstore.protocol import codec, limits, model
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.writes.batcher import Batcher
-from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 
 
@@ -62,8 +61,8 @@ class ReadOnlyWrites:
     def _write_time(self) -> None:
         if self._need_time and not self._is_writing_time:
             reads, self._need_time, self._is_writing_time = self._need_time, [], True
-            nothing = Raw(codec.encode_request(model.RunCommands(self._machine().extension.prefix, ())))
-            self._batcher.submit(codec.Write(0, 0, 0, 0, nothing), partial(self._time_written, reads), NODE)
+            nothing = model.RunCommands(self._machine().extension.prefix, ())
+            self._batcher.submit_own(nothing, partial(self._time_written, reads))
 
     def _time_written(self, reads: list[Waiting], response: codec.ServerFrame) -> None:
         for read in reads:

@@ -14,7 +14,7 @@ mutant = catalogue.mutant
 @mutant("X17a")
 def writes_need_no_right(patches: Patches) -> None:
     """A request is executed whatever the rights of its access key are."""
-    patches.rewrite(Machine, "_apply_batch", ("if not rights.is_admin and", "if False and"))
+    patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
     patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
 
 
