@@ -77,6 +77,9 @@ def _set(db: Database, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
 @command("SET", -3, writes=True)
 def set_(db: Database, args: Args) -> Reply:
     name, value = args[0], args[1]
+    if len(args) == 2:  # without options, the old value does not matter
+        _set(db, name, value)
+        return "OK"
     condition = time_option = time = b""
     keeps_ttl = returns_old = False
     options = iter(args[2:])

@@ -226,10 +226,6 @@ def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], righ
     return is_in_time and records.write_if(found.read, found.written, keys)
 
 
-def _size_bytes(records: dict[bytes, bytes | None]) -> int:
-    return sum(map(len, records)) + sum(map(len, filter(None, records.values())))
-
-
 def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
     """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
     if not rights.is_admin and not (root == REDIS_ROOT and reach_of(rights).writes):
@@ -252,10 +248,8 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         raise TimeNotCommitted
     time, context = moment.committed, moment.context
     now_ms, committed_ms, seed = present_ms, time.now_ms, context.seed if context else view.revision
-    watched = block.watched
-    if watched:
-        watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
-    if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
+    watched = block.watched and records.doubtful(root, block.watched, max(now_ms, block.at_ms))
+    if watched and not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return block_replies.CHANGED
     commands = block.commands
     if commands and commands[0][0] == listings.LISTED:
@@ -272,7 +266,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
-        if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
+        if watched and not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return block_replies.CHANGED
     if commands and commands[0][0] == model.EFFECTS:
         if not _write_effects(records, root, commands[0], rights, moment):
@@ -294,7 +288,8 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         reply = b""
     else:
         reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
-    records.work.spend(len(reply) // _REPLY_BYTES_PER_US)
+    if len(reply) >= _REPLY_BYTES_PER_US:
+        records.work.spend(len(reply) // _REPLY_BYTES_PER_US)
     records.finish()
     return reply
 
@@ -331,8 +326,6 @@ def _is_listed(shared: Shared, args: tuple[bytes, ...], rights: Rights) -> bool:
 def _are_unchanged(
     records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int, leapt_ms: int
 ) -> bool:
-    if not watched:
-        return True
     shared = records.shared(root, now_ms, committed_ms, 0, writes=False)
     shared.leapt_ms = leapt_ms
     for one in watched:
@@ -517,18 +510,20 @@ class _Records:
 
     def finish(self) -> None:
         """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
-        view = self._view
-        if len(self._writes) > model.BLOCK_RECORDS_MAX and self.has_wide_limits:
-            raise RequestRefused(_TOO_MANY_RECORDS)
-        if len(self._writes) > _FEW_RECORDS:
+        view, writes = self._view, self._writes
+        if not writes:
+            return
+        if len(writes) > _FEW_RECORDS:
+            if len(writes) > model.BLOCK_RECORDS_MAX and self.has_wide_limits:
+                raise RequestRefused(_TOO_MANY_RECORDS)
             view.budget.begin()
-            view.budget.count_replaced(len(self._writes), 0)
-        if self._writes:
-            size_bytes = _size_bytes(self._writes)
-            replaced_bytes = sum(map(len, filter(None, self._before.values())))
-            self.work.spend_at_once((size_bytes + replaced_bytes) // _STORED_BYTES_PER_US)
-            view.budget.written_bytes += size_bytes
-            view.write(self._writes, self._before)
+            view.budget.count_replaced(len(writes), 0)
+        size_bytes = sum(map(len, writes)) + sum(map(len, filter(None, writes.values())))
+        stored_bytes = size_bytes + sum(map(len, filter(None, self._before.values())))
+        if stored_bytes >= _STORED_BYTES_PER_US:
+            self.work.spend_at_once(stored_bytes // _STORED_BYTES_PER_US)
+        view.budget.written_bytes += size_bytes
+        view.write(writes, self._before)
 
     def _replaced(self, key: bytes) -> bytes | None:
         """Return the packed record as it was before the block, and count it if it is large."""

@@ -58,13 +58,23 @@ Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 class Node(Struct, array_like=True, gc=False):
     """For each child: where it starts, how many names it has, and its number. Buckets have no numbers.
 
-    In a record, all starts but the first lack their `common` beginning.
+    All starts but the first lack their `common` beginning. Most requests change only counts, and leave the starts as
+    they are stored. Call `Counts._expand` before you change them.
     """
 
     starts: Annotated[list[bytes], Meta(max_length=CHILDREN_MAX)]
     counts: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
     children: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
     common: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
+
+    def start(self, at: int) -> bytes:
+        return self.common + self.starts[at] if at else self.starts[0]
+
+    def child_of(self, name: bytes) -> int:
+        """Return the position of the child that has the name, or would get it."""
+        if name.startswith(self.common):
+            return bisect_right(self.starts, name[len(self.common) :], 1) - 1
+        return 0 if name < self.common else len(self.starts) - 1
 
 
 class Top(Struct, array_like=True, frozen=True, gc=False):
@@ -129,7 +139,7 @@ class Counts:
         self._prefix = prefix + NODE
         self.end = top.end
         self._last_number = top.last_number
-        self._nodes = {0: self._expanded(top.root)}
+        self._nodes = {0: top.root}
         self._changes: dict[bytes, int] = {}  # which the nodes do not show yet
         self._noted = 0  # changes since the last `save`
         self._changed: dict[int, Node | None] = {}  # None: dropped
@@ -164,9 +174,9 @@ class Counts:
                 at += 1
             self._view.work.spend(1 + at // 8)
             if at + 1 < len(node.starts):
-                end = node.starts[at + 1]
+                end = node.start(at + 1)
             if not node.children:
-                return node.starts[at], end, rank
+                return node.start(at), end, rank
             node = self._node(node.children[at])
         raise _too_high()
 
@@ -183,16 +193,16 @@ class Counts:
         for _, node, at in path:
             rank += sum(node.counts[:at])
             if at + 1 < len(node.starts):
-                end = node.starts[at + 1]
+                end = node.start(at + 1)
         self._view.work.spend(2 * len(path))
-        return _Bucket(node.starts[at], end, rank, node.counts[at])
+        return _Bucket(node.start(at), end, rank, node.counts[at])
 
     def _path(self, name: bytes) -> _Path:
         """Return the way to the bucket that has the name, or would get it."""
         path: _Path = []
         number, node = 0, self._nodes[0]
         for _ in range(_HEIGHT_MAX):
-            at = bisect_right(node.starts, name, 1) - 1
+            at = node.child_of(name)
             path.append((number, node, at))
             if not node.children:
                 self._view.work.spend(len(path) * (1 + len(name) // _BYTES_PER_US))
@@ -207,15 +217,14 @@ class Counts:
             record = self._view.get(self._prefix + b"%d" % number)
             assert record is not None, "each child has a record"
             self._view.work.spend(_NODE_US + len(record) // _BYTES_PER_US)
-            node = self._nodes[number] = self._expanded(_decode(record))
+            node = self._nodes[number] = _decode(record)
         return node
 
-    def _expanded(self, node: Node) -> Node:
-        """Return a stored node with its whole starts."""
-        if not node.common:
-            return node
-        self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _KEPT_BYTES_PER_US)
-        return Node([node.starts[0], *[node.common + start for start in node.starts[1:]]], node.counts, node.children)
+    def _expand(self, node: Node) -> None:
+        """Give a node its whole starts."""
+        if node.common:
+            self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _KEPT_BYTES_PER_US)
+            node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
 
     # --- changing counts ----------------------------------------------------------------------------------------------
 
@@ -254,18 +263,20 @@ class Counts:
             start = b""
             for number, node, at in self._path(name):
                 self._changed.setdefault(number, node)
-                if name < node.starts[at]:  # the children before this one were dropped
-                    node.starts[at] = start
-                start = node.starts[at]
+                if not at and name < node.starts[0]:  # the children before this one were dropped
+                    node.starts[0] = start
+                start = node.start(at)
                 count = node.counts[at] = node.counts[at] + change
                 if not count:
                     self._drop(node, at)
             if not count:
                 self._shrink()
             elif count > 2 * BUCKET_NAMES and self._large[-1:] != [start]:
+                self._view.work.spend(len(start) // _KEPT_BYTES_PER_US)
                 self._large.append(start)
 
     def _drop(self, node: Node, at: int) -> None:
+        self._expand(node)
         del node.starts[at], node.counts[at]
         if node.children:
             self._changed[node.children.pop(at)] = None
@@ -328,6 +339,8 @@ class Counts:
 
     def _divide(self, path: _Path, known: int, name_at: Callable[[int], bytes]) -> None:
         """Make several buckets of one. `name_at` returns its first names, of which `known` can be asked for."""
+        for _, node, _ in path:
+            self._expand(node)
         _, node, at = path[-1]
         size = max(1, min(BUCKET_NAMES, known - 1)) if known < node.counts[at] else BUCKET_NAMES
         cuts = range(size, known, size)
@@ -384,7 +397,7 @@ def _common_bytes(left: bytes, right: bytes) -> int:
 def _shortened(node: Node) -> Node:
     """Return the node as it is stored."""
     starts = node.starts
-    if len(starts) < 3 or len(starts[1]) < _COMMON_BYTES_MIN:
+    if node.common or len(starts) < 3 or len(starts[1]) < _COMMON_BYTES_MIN:
         return node
     size = _common_bytes(starts[1], starts[-1])
     if size < _COMMON_BYTES_MIN:

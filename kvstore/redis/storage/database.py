@@ -64,6 +64,7 @@ class Kind(IntEnum):
     STREAM = 6
 
 
+_STRING = Kind.STRING.value  # Python 3.11 is slow to find the member of an enum, and to encode it
 # Keys of other types go when they have lost their last member.
 _WITHOUT_MEMBERS = frozenset({Kind.STRING.value, Kind.STREAM.value})
 
@@ -359,12 +360,12 @@ class Database:
     def set_string(self, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
         """Make the key a string, of whatever type it was."""
         key = self.find(name)
-        if key is None or key.kind != Kind.STRING:
+        if key is None or key.kind != _STRING:
             if len(value) > STRING_BYTES_MAX:  # before the old key goes
                 raise value_too_long()
             if key is not None:
                 self.remove(key)
-            key = self._new(name, Kind.STRING, key)
+            key = self._new(name, _STRING, key)
         key.set_value(value)
         key.deadline_ms = deadline_ms
 
@@ -379,7 +380,7 @@ class Database:
 
     def remove(self, key: Key) -> None:
         """Delete a key. The member records of a large one are deleted later, by `expiry.py`."""
-        view, stored = self.shared.view, key.table.stored_id if key.kind != Kind.STRING else b""
+        view, stored = self.shared.view, key.table.stored_id if key.kind != _STRING else b""
         if stored:
             view.put(self.shared.root + GARBAGE + stored, b"")
         self._forget(key)
@@ -397,7 +398,7 @@ class Database:
         """Return a new key in the place of `old`, which was removed."""
         if len(name) > KEY_NAME_BYTES_MAX:
             raise key_too_long()
-        body = b"" if kind == Kind.STRING else Table(self.shared.view, self.shared.root, {})
+        body = b"" if kind == _STRING else Table(self.shared.view, self.shared.root, {})
         key = self._keys[name] = Key(name, kind, body)
         key.is_new = old is None
         self._used.append(key)
@@ -497,17 +498,19 @@ class Database:
 
     def save(self) -> None:
         """Write the records of all keys that were changed."""
-        for key in self._work.each(self._keys.values(), 1):
+        for key in self._keys.values():
             if key is None or not (key.is_changed or key.table.is_changed):
+                self._work.spend(1)
                 continue
-            self._work.spend(3)
+            self._work.spend(4)
             # The expiry index may look at a key too early, but not too late. So most keys whose time is moved again
             # and again, as that of a session, need no new record there.
             if not key.deadline_ms:
-                self._look_at(key, 0)
+                if key.looked_at_ms:
+                    self._look_at(key, 0)
             elif not key.looked_at_ms or key.deadline_ms < key.looked_at_ms:
                 self._look_at(key, key.deadline_ms)
-            body = key.value if key.kind == Kind.STRING else self._stored_table(key)
+            body = key.value if key.kind == _STRING else self._stored_table(key)
             stored: tuple[object, ...] = (key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)  # a `Stored`
             if key.deadline_ms:
                 if key.is_deadline_sure if key.deadline_ms == key.stored_deadline_ms else self.shared.is_time_sure:
