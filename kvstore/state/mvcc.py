@@ -20,7 +20,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from cachetools import FIFOCache
@@ -106,7 +106,7 @@ _PACED_BYTES = 1024 * 1024
 # To bring the cache up to date cannot pause. After more changes, it is faster to empty it.
 _CACHED_CHANGES_MAX = 65_536
 
-_key_of = itemgetter(0)
+_key_of, _size_of, _first_revision_of = itemgetter(0), attrgetter("size_bytes"), attrgetter("first_revision")
 _Count = Callable[[int], None]
 _IndexedBatch = tuple[layout.Events, dict[object, list[int]]]
 
@@ -171,7 +171,7 @@ class Records:
     @property
     def history_bytes(self) -> int:
         """The size of the history that is kept."""
-        return sum(epoch.size_bytes for epoch in self.epochs)
+        return sum(map(_size_of, self.epochs))
 
     # --- reading the present ----------------------------------------------------------------------------------------
 
@@ -507,7 +507,7 @@ class Records:
         self.records_bytes = records_bytes
         if epochs is not self.epochs:
             self.epochs = epochs
-            self._first_revisions = [epoch.first_revision for epoch in epochs]
+            self._first_revisions = list(map(_first_revision_of, epochs))
         if overlay.compacted_revision > self.compacted_revision:
             self._batches.clear()
         if overlay.revision != self.revision:

@@ -49,7 +49,8 @@ def of(records: Records) -> RedisCounts:
 def with_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
     """Return the counts after the changes that an entry has made so far. May pause."""
     changes = view.changes.items() if len(view.changes) < _UNPACED_MAX else paced(view.changes.items(), 1)
-    return after(counts, ((key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT)))
+    found = [(key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT)]
+    return after(counts, paced(found, 1)) if found else counts
 
 
 def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:

@@ -16,6 +16,7 @@ from kvstore.server.assembly import EXTENSION
 from kvstore.shares import TimeShares
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.backup_notes import BackupNotes
+from kvstore.state.entries import ProposedEntries
 from kvstore.system.env import Environment, Files, Network, SystemFiles
 from kvstore.system.timing.meters import Meter
 from tests.support.fakes.network import VirtualTime
@@ -62,6 +63,7 @@ class FakeMachine:
         self.compaction: int | None = None
         self.access = Access({}, NODE)
         self.backups = BackupNotes()
+        self.proposed = ProposedEntries()
 
     def apply(self, payload: bytes) -> list[bytes]:
         batch = codec.decode_batch(payload)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec import Raw
@@ -15,9 +16,11 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
+from kvstore.state.access.rights import Rights
 from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import Asker
 from tests.kvstore.state.model import code_of as code_in
+from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode
 
 LARGE = bytes(500_000)
@@ -70,6 +73,44 @@ async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(
         await ops.access_change("shop", write=[b"a"])
         barriers.pop()(None)
         assert isinstance(await response, model.PutResult)
+
+
+async def test_the_leader_decodes_and_authorizes_a_write_once(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.access_add("shop", write=[b"a"])
+        with (
+            mock.patch.object(codec, "decode_batch", side_effect=AssertionError),
+            mock.patch.object(Rights, "check", autospec=True, side_effect=Rights.check) as check,
+        ):
+            assert isinstance(await send(cluster, "shop", Put(b"a", b"")), model.PutResult)
+        assert check.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "code"),
+    [
+        (model.SetAccess("shop", write=(b"b",)), "access_denied"),
+        (model.SetAccess("shop", write=(), append=(b"a",)), "access_denied"),
+        (model.RemoveAccess("shop"), "unauthenticated"),
+    ],
+)
+async def test_a_right_that_ends_after_admission_ends_on_the_leader_as_on_a_follower(
+    tmp_path: Path, change: model.Mutation, code: str
+) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.access_add("shop", read=[b"a"], write=[b"a"])
+        await send(cluster, "shop", Add(b"a", 1))
+        await send(cluster, "ops", model.NoteBackup(1))  # the leader writes its clock into this request
+        changed = send(cluster, "ops", change)
+        await asyncio.sleep(0)  # the change is proposed now, and not applied
+        added = send(cluster, "shop", Add(b"a", 1))
+        assert cluster.node.queues()["writes"] == 1, "it has passed admission control"
+        assert isinstance(await changed, model.DoneResult)
+        assert code_in(await added) == code
+        leader, follower = cluster.node.machine, StateNode().machine
+        for entry, index, term in cluster.node.raft._wal.entries[: leader.applied_index]:
+            follower.apply(index, term, entry[0], entry[1:])
+        assert follower.digest() == leader.digest()
 
 
 async def test_a_repeated_write_gets_its_first_response_whatever_has_changed(

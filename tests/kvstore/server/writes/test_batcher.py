@@ -13,10 +13,11 @@ from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.writes import batcher as batcher_module
-from kvstore.server.writes.batcher import Batcher, operations_in
+from kvstore.server.writes.batcher import Batcher
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.state.access.keys import Access
+from kvstore.state.entries import ProposedEntries
 from tests.kvstore.server.fakes import (
     Answers,
     FakeMachine,
@@ -29,9 +30,12 @@ from tests.kvstore.server.fakes import (
 )
 
 
-def put(request_id: int, key: bytes = b"k", value: bytes = b"v", session: int = 9) -> codec.Write:
-    request = codec.encode_request(model.Put(key, value))
-    return codec.Write(request_id, session, request_id, 1, Raw(request))
+def write(request_id: int, request: model.Mutation) -> tuple[codec.Write, model.Mutation]:
+    return codec.Write(request_id, 9, request_id, 1, Raw(codec.encode_request(request))), request
+
+
+def put(request_id: int, key: bytes = b"k", value: bytes = b"v") -> tuple[codec.Write, model.Mutation]:
+    return write(request_id, model.Put(key, value))
 
 
 def failure(request_id: int, error: KvError) -> codec.Failure:
@@ -49,9 +53,11 @@ class Setup:
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
         redis_clock = RedisClock(self.world.monotonic, self.raft.real_time)
+        self.proposed = ProposedEntries()
         self.batcher = Batcher(
             self.env,
             self.raft,
+            self.proposed,
             self.log_clock,
             redis_clock,
             failure,
@@ -67,7 +73,7 @@ class Setup:
 
     def submit(self, *ids: int) -> None:
         for request_id in ids:
-            self.batcher.submit(put(request_id, b"key%d" % request_id), self.answers)
+            self.batcher.submit(*put(request_id, b"key%d" % request_id), self.answers)
 
     def sizes(self) -> list[int]:
         """The number of requests in each proposed entry."""
@@ -107,7 +113,7 @@ def test_an_entry_is_bounded_in_size_and_a_larger_request_travels_alone() -> Non
     half = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2 - 1000)
     values = [half, half, half, b"x" * (batcher_module.ENTRY_BYTES_MAX + 1), b"small"]
     for position, value in enumerate(values):
-        setup.batcher.submit(put(position + 1, b"k%d" % position, value), setup.answers)
+        setup.batcher.submit(*put(position + 1, b"k%d" % position, value), setup.answers)
     setup.world.turn()
     assert setup.sizes() == [2, 1, 1, 1]
     assert all(len(payload) <= batcher_module.ENTRY_BYTES_MAX for payload, _ in setup.raft.proposed[:2])
@@ -119,9 +125,9 @@ def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -
     """Behind the costly requests of one key, all others were sent back for ever, even the removal of that key."""
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
     setup.world.turn()
-    setup.batcher.submit(put(20), setup.answers, caller=8)
+    setup.batcher.submit(*put(20), setup.answers, account=8)
     setup.submit(30, 31)
     setup.raft.commit()
     setup.world.turn()
@@ -132,7 +138,7 @@ def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -
 def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
     setup.world.turn()
     setup.world.advance(1.5)
     setup.time.charge(7, 1.5, setup.world.now_s)
@@ -148,7 +154,7 @@ def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
         setup.raft.commit()
     setup.world.advance(31)
     for request_id in (10, 11):
-        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
     setup.world.turn()
     assert setup.sizes() == [1, 1]
 
@@ -165,9 +171,33 @@ def test_a_transaction_takes_as_much_of_an_entry_as_its_operations() -> None:
     setup = Setup()
     third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
     for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
-        setup.batcher.submit(put(request_id), setup.answers, caller=caller, operations=operations_in(third))
+        setup.batcher.submit(*write(request_id, third), setup.answers, account=caller)
     setup.world.turn()
     assert setup.sizes() == [2, 2, 1]
+
+
+def test_decoded_requests_are_kept_within_a_bound_and_only_while_their_entry_is_in_flight() -> None:
+    setup = Setup()
+    setup.batcher.submit(*put(1), setup.answers, actor=7, account=7)
+    setup.submit(2)
+    setup.world.turn()
+    setup.batcher.submit(*put(3, value=bytes(batcher_module.DECODED_BYTES_MAX - 60)), setup.answers)
+    setup.submit(4)
+    setup.world.turn()
+    assert setup.sizes() == [2, 1, 1]
+    kept = [(payload, batch) for payload, (batch, _) in setup.proposed.values()]
+    assert kept == [(payload, codec.decode_batch(payload)) for payload, _ in setup.raft.proposed[:2]]
+    setup.raft.commit()
+    setup.raft.proposed[0][1](None, OutcomeUnknown("leadership was lost"))
+    assert not setup.proposed
+
+
+def test_an_entry_of_another_leader_is_not_taken_for_the_proposed_one() -> None:
+    setup = Setup()
+    setup.submit(1)
+    setup.world.turn()
+    other = setup.raft.proposed[0][0].replace(b"key1", b"key2")
+    assert setup.proposed.decode(1, memoryview(other))[0] == codec.decode_batch(other)
 
 
 def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
@@ -178,7 +208,7 @@ def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     request_id = 5
     while not setup.pressure:
-        setup.batcher.submit(put(request_id, b"k", large), setup.answers)
+        setup.batcher.submit(*put(request_id, b"k", large), setup.answers)
         request_id += 1
     assert setup.pressure == [True]
     assert request_id - 5 == 17  # just past 16 MiB
@@ -193,7 +223,7 @@ def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
     setup = Setup()
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     for request_id in range(1, 70):
-        setup.batcher.submit(put(request_id, b"k", large), setup.answers)
+        setup.batcher.submit(*put(request_id, b"k", large), setup.answers)
     refused = [frame for frame in setup.answers.frames if isinstance(frame, codec.Failure)]
     assert [frame.code for frame in refused] == ["overloaded"] * len(refused)
     assert refused[0].id == 65
