@@ -15,6 +15,8 @@ from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
+    INT64_MAX,
+    INT64_MIN,
     Add,
     Append,
     Compact,
@@ -49,8 +51,7 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         raise request_too_large(size_bytes)
     kind = type(request)
     if type(request) is Txn:
-        if not _is_plain(request):
-            _check_txn(request, (), 1)
+        _check_txn(request, (), 1)
     elif kind in (Put, Delete, Range, Add, Append):
         _check_operation(request, ())  # type: ignore[arg-type]
     elif kind is Compact and request.revision < 1:  # type: ignore[union-attr]
@@ -89,7 +90,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         return
     if isinstance(request, model.Digest):
         _check_range(request.start, request.end, ())
-        if not 0 < request.limit <= model.DIGEST_RECORDS_MAX or not 0 < request.revision <= model.INT64_MAX:
+        if not 0 < request.limit <= model.DIGEST_RECORDS_MAX or not 0 < request.revision <= INT64_MAX:
             raise Refused(
                 f"a digest needs a revision, and 1 to {model.DIGEST_RECORDS_MAX} records", code="invalid_request"
             )
@@ -113,7 +114,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
     if isinstance(request, model.ReadChanges):
         seen = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
         numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *seen)
-        if min(numbers) < 0 or max(numbers) > model.INT64_MAX or request.skip >= 2**31:
+        if min(numbers) < 0 or max(numbers) > INT64_MAX or request.skip >= 2**31:
             raise Refused("a read of changes takes only the numbers that an earlier page has", code="invalid_request")
         return
     if isinstance(request, (model.ListAccess, model.ListRevoked, model.Report)):
@@ -128,7 +129,7 @@ def check_watch(start: bytes, end: bytes | None, from_revision: int, window_byte
     _check_range(start, end, ())
     if end and end == start:
         raise Refused("a watch's range is empty: its end is not above its start", code="invalid_range")
-    if not 0 <= from_revision <= model.INT64_MAX:
+    if not 0 <= from_revision <= INT64_MAX:
         raise Refused(f"a revision is a number from 0 to 2^63 - 1, not {from_revision}", code="invalid_request")
     if not model.WATCH_WINDOW_BYTES_MIN <= window_bytes <= model.WATCH_WINDOW_BYTES_MAX:
         raise Refused(
@@ -206,7 +207,7 @@ def _check_revocation(request: model.RevokeCertificates) -> None:
 
 
 def _check_note(note: model.NoteBackup) -> None:
-    if not (0 <= note.revision <= model.INT64_MAX and 0 <= note.age_ms <= model.INT64_MAX):
+    if not (0 <= note.revision <= INT64_MAX and 0 <= note.age_ms <= INT64_MAX):
         raise Refused("the revision and the age of a backup are numbers from 0 to 2^63 - 1")
     if len(note.problem) > model.BACKUP_PROBLEM_LENGTH_MAX:
         raise Refused(f"the problem of a backup has at most {model.BACKUP_PROBLEM_LENGTH_MAX} characters")
@@ -226,7 +227,7 @@ def _check_commands(request: RunCommands) -> None:
     for block in request.blocks:
         if not (0 <= block.database < model.DATABASES and all(block.commands)):
             raise Refused(f"a block needs commands, and a database from 0 to {model.DATABASES - 1}")
-        if block.protocol not in (2, 3) or not 0 <= block.at_ms <= model.INT64_MAX or block.seed < 0:
+        if block.protocol not in (2, 3) or not 0 <= block.at_ms <= INT64_MAX or block.seed < 0:
             raise Refused("a block has protocol 2 or 3, and no negative numbers")
         if block.watched and not all(0 <= watched.database < model.DATABASES for watched in block.watched):
             raise Refused(f"a database has a number from 0 to {model.DATABASES - 1}")
@@ -274,17 +275,36 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     _check_depth(path, depth)
     count = len(txn.compare) + len(txn.success) + len(txn.failure)
     _check_count(count, path)  # first, because a request has room for half a million operations
+    # The client and the leader check every part. So the usual parts pass here, and only the others need a call.
     for compare in txn.compare:
-        _check_compare(compare, path)
-    position = 0
+        if not (
+            type(compare) is Compare
+            and compare.end is None
+            and 0 < len(compare.key) <= KEY_BYTES_MAX
+            and compare.target is not _VALUE
+            and type(compare.operand) is int
+            and 0 <= compare.operand <= INT64_MAX
+        ):
+            _check_compare(compare, path)
     for branch in (txn.success, txn.failure):
-        for position, operation in enumerate(branch):
-            where = (*path, position)
-            if type(operation) is Txn:
-                count += _check_txn(operation, where, depth + 1)
+        for position, part in enumerate(branch):
+            if type(part) is Add:
+                key, most = part.key, INT64_MAX if part.max is None else part.max
+                is_usual = 0 <= (part.min or 0) <= most <= INT64_MAX and INT64_MIN <= part.delta <= INT64_MAX
+            elif type(part) is Put:
+                key, is_usual = part.key, not part.lease and len(part.value) <= model.VALUE_BYTES_MAX
+            elif type(part) is Range:
+                key, is_usual = part.start, part.end is None and part.limit >= 0 and part.revision >= 0
+            elif type(part) is Delete:
+                key, is_usual = part.start, part.end is None
+            elif type(part) is Txn:
+                count += _check_txn(part, (*path, position), depth + 1)
                 _check_count(count, path)
+                continue
             else:
-                _check_operation(operation, where)
+                key, is_usual = b"", False
+            if not (is_usual and 0 < len(key) <= KEY_BYTES_MAX):
+                _check_operation(part, (*path, position))
     return count
 
 
@@ -295,47 +315,6 @@ def _check_count(count: int, path: tuple[int, ...]) -> None:
             code="too_many_operations",
             operation=path,
         )
-
-
-def _is_plain(txn: Txn) -> bool:
-    """Return True for a usual transaction in which nothing is wrong. Otherwise `_check_txn` has to look.
-
-    This is a shortcut: each write is checked twice, by the client and by the node.
-    """
-    parts = (*txn.success, *txn.failure)
-    if len(parts) + len(txn.compare) > model.TXN_OPERATIONS_MAX:
-        return False
-    for part in parts:
-        if type(part) is Put or type(part) is Append:
-            key = part.key if type(part) is Put else _appended_key(part.prefix)  # type: ignore[union-attr]
-            value = part.value
-            if len(value) > model.VALUE_BYTES_MAX:
-                return False
-            if part.lease != 0 and not 0 < part.lease <= model.LEASE_ID_MAX:
-                return False
-        elif type(part) is Add:
-            key, least, most = part.key, part.min or 0, model.INT64_MAX if part.max is None else part.max
-            if not (0 <= least <= most <= model.INT64_MAX and model.INT64_MIN <= part.delta <= model.INT64_MAX):
-                return False
-        elif (type(part) is Range and part.end is None and part.limit >= 0 and part.revision >= 0) or (
-            type(part) is Delete and part.end is None
-        ):
-            key = part.start
-        else:
-            return False
-        if not 0 < len(key) <= KEY_BYTES_MAX:
-            return False
-    for compare in txn.compare:
-        if not (
-            type(compare) is Compare
-            and compare.end is None
-            and 0 < len(compare.key) <= KEY_BYTES_MAX
-            and compare.target is not _VALUE
-            and type(compare.operand) is int
-            and 0 <= compare.operand <= model.INT64_MAX
-        ):
-            return False
-    return True
 
 
 def _appended_key(prefix: bytes) -> bytes:
@@ -369,7 +348,7 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
 def _check_add(add: Add, path: tuple[int, ...]) -> None:
     _check_key(add.key, path)
     for name, number in (("delta", add.delta), ("min", add.min), ("max", add.max)):
-        if number is not None and not model.INT64_MIN <= number <= model.INT64_MAX:
+        if number is not None and not INT64_MIN <= number <= INT64_MAX:
             raise Refused(f"{name} of Add is not a signed 64-bit number", code="invalid_request", operation=path)
     if add.min is not None and add.max is not None and add.min > add.max:
         raise Refused("min of Add is above its max", code="invalid_request", operation=path)
@@ -381,7 +360,7 @@ def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
     _check_range(compare.key, compare.end, path)
     if isinstance(compare.operand, bytes) is not (compare.target is Target.VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request", operation=path)
-    if isinstance(compare.operand, int) and not model.INT64_MIN <= compare.operand <= model.INT64_MAX:
+    if isinstance(compare.operand, int) and not INT64_MIN <= compare.operand <= INT64_MAX:
         raise Refused("the operand of a compare is not a signed 64-bit number", code="invalid_request", operation=path)
 
 

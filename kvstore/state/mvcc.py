@@ -17,7 +17,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
@@ -221,6 +221,11 @@ class Records:
         if self._hot_bytes > CACHE_GENERATION_BYTES:
             self._next_generation()
         return size_bytes
+
+    def hot(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
+        """Return (key, packed record) for those of the keys that `get` would find at once."""
+        found = list(filter(self._hot.__contains__, keys))
+        return zip(found, map(self._hot.__getitem__, found), strict=True)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield (key, packed record) in `[start, end)`. If `end` is b"", there is no upper bound."""
@@ -565,7 +570,7 @@ class Records:
 
 
 class _Known(dict[bytes, bytes | None]):
-    """The records that an entry has written, and the keys that have no record. A lookup of any other key reads `base`.
+    """The records that an entry has prefetched or written (None: no record). A lookup of any other key reads `base`.
 
     Most keys of a transaction are found here, without a call of a Python function.
     """
@@ -621,7 +626,7 @@ class Overlay:
         self.get: Callable[[bytes], bytes | None] = self._known.__getitem__
         """Returns the packed record of a key, or None."""
 
-    def prefetch(self, keys: Iterable[bytes]) -> None:
+    def prefetch(self, keys: Collection[bytes]) -> None:
         """Do the same as `Records` does. The entry must not have changed these keys.
 
         No budget can count this, because each replica has another cache. So all calls for one entry share one limit.
@@ -629,6 +634,7 @@ class Overlay:
         if self._prefetched_bytes <= _PREFETCHED_BYTES_MAX:
             self._prefetched_bytes += self._base.prefetch(keys)
             self._known.update(dict.fromkeys(self._base.absent))
+            self._known.update(self._base.hot(keys))
 
     def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
         """Set packed records, and delete the keys with None. If this changes something, it takes the next revision.

@@ -100,7 +100,7 @@ async def test_a_right_that_ends_after_admission_ends_on_the_leader_as_on_a_foll
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"a"], write=[b"a"])
         await send(cluster, "shop", Add(b"a", 1))
-        await send(cluster, "ops", model.NoteBackup(1))  # the leader writes its clock into this request
+        await send(cluster, "ops", model.NoteBackup(1, 0, False))  # the leader writes its clock into this request
         changed = send(cluster, "ops", change)
         await asyncio.sleep(0)  # the change is proposed now, and not applied
         added = send(cluster, "shop", Add(b"a", 1))

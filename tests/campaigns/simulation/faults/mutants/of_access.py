@@ -18,12 +18,6 @@ def writes_need_no_right(patches: Patches) -> None:
     patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
 
 
-@mutant("X17e", aim="changing rights")
-def admitted_writes_keep_their_right(patches: Patches) -> None:
-    """The leader executes a write that it has admitted, although its access key has lost the right since."""
-    patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))
-
-
 @mutant("X17b", aim="changing rights")
 def reads_are_judged_when_they_come(patches: Patches) -> None:
     """A node judges a read by the access keys that it knows when the read comes, which may be old."""
@@ -47,3 +41,9 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
 def watches_outlive_their_right(patches: Patches) -> None:
     """A watch goes on although its access key has lost the right to it."""
     patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))
+
+
+@mutant("X17h", aim="changing rights")
+def admitted_writes_keep_their_right(patches: Patches) -> None:
+    """The leader executes a write that it has admitted, although its access key has lost the right since."""
+    patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))
