@@ -89,8 +89,8 @@ async def test_the_leader_decodes_and_authorizes_a_write_once(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("change", "code"),
     [
-        (model.SetAccess("shop", write=(b"b",)), "access_denied"),
-        (model.SetAccess("shop", write=(), append=(b"a",)), "access_denied"),
+        (model.SetAccess("shop", False, write=(b"b",)), "access_denied"),
+        (model.SetAccess("shop", False, write=(), append=(b"a",)), "access_denied"),
         (model.RemoveAccess("shop"), "unauthenticated"),
     ],
 )
