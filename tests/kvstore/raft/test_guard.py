@@ -441,6 +441,7 @@ def test_peers_hear_of_a_commit_long_before_the_next_heartbeat() -> None:
 
 def test_an_append_with_entries_replaces_the_notice_of_a_commit() -> None:
     lone = leader_after_a_commit()
+    lone.clock.now_s += NOTICE_DELAY_S  # an earlier entry would go only to the fastest peer
     lone.propose(data("y"))
     assert commits_told(lone, after_s=2 * NOTICE_DELAY_S) == [3]
 

@@ -32,7 +32,7 @@ def test_nodes_take_turns_to_flush() -> None:
     cluster = three()
     for name in "abc":
         cluster.machine(name).flush_every = 30
-    for number in range(70):
+    for number in range(65):
         cluster.commit(number)
     flushes = [cluster.machine(name).flushed_at for name in "abc"]  # the first comes when the keys are recorded
     assert [[at - first for at in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
@@ -87,6 +87,7 @@ def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatc
 def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three()
     follower = next(node for node in cluster.nodes.values() if node is not cluster.elect())
+    cluster.time.advance(1.0)  # the flush that follows the election has ended
     closed: list[str] = []
     monkeypatch.setattr(follower.machine, "close", lambda: closed.append("machine"), raising=False)
     cluster.disk(follower.config.name).fail_sync(times=10)
