@@ -17,10 +17,10 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from cachetools import FIFOCache
@@ -106,7 +106,7 @@ _PACED_BYTES = 1024 * 1024
 # To bring the cache up to date cannot pause. After more changes, it is faster to empty it.
 _CACHED_CHANGES_MAX = 65_536
 
-_key_of = itemgetter(0)
+_key_of, _size_of, _first_revision_of = itemgetter(0), attrgetter("size_bytes"), attrgetter("first_revision")
 _Count = Callable[[int], None]
 _IndexedBatch = tuple[layout.Events, dict[object, list[int]]]
 
@@ -171,7 +171,7 @@ class Records:
     @property
     def history_bytes(self) -> int:
         """The size of the history that is kept."""
-        return sum(epoch.size_bytes for epoch in self.epochs)
+        return sum(map(_size_of, self.epochs))
 
     # --- reading the present ----------------------------------------------------------------------------------------
 
@@ -221,6 +221,11 @@ class Records:
         if self._hot_bytes > CACHE_GENERATION_BYTES:
             self._next_generation()
         return size_bytes
+
+    def hot(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
+        """Return (key, packed record) for those of the keys that `get` would find at once."""
+        found = list(filter(self._hot.__contains__, keys))
+        return zip(found, map(self._hot.__getitem__, found), strict=True)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield (key, packed record) in `[start, end)`. If `end` is b"", there is no upper bound."""
@@ -507,7 +512,7 @@ class Records:
         self.records_bytes = records_bytes
         if epochs is not self.epochs:
             self.epochs = epochs
-            self._first_revisions = [epoch.first_revision for epoch in epochs]
+            self._first_revisions = list(map(_first_revision_of, epochs))
         if overlay.compacted_revision > self.compacted_revision:
             self._batches.clear()
         if overlay.revision != self.revision:
@@ -565,7 +570,7 @@ class Records:
 
 
 class _Known(dict[bytes, bytes | None]):
-    """The records that an entry has written, and the keys that have no record. A lookup of any other key reads `base`.
+    """The records that an entry has prefetched or written (None: no record). A lookup of any other key reads `base`.
 
     Most keys of a transaction are found here, without a call of a Python function.
     """
@@ -621,7 +626,7 @@ class Overlay:
         self.get: Callable[[bytes], bytes | None] = self._known.__getitem__
         """Returns the packed record of a key, or None."""
 
-    def prefetch(self, keys: Iterable[bytes]) -> None:
+    def prefetch(self, keys: Collection[bytes]) -> None:
         """Do the same as `Records` does. The entry must not have changed these keys.
 
         No budget can count this, because each replica has another cache. So all calls for one entry share one limit.
@@ -629,6 +634,7 @@ class Overlay:
         if self._prefetched_bytes <= _PREFETCHED_BYTES_MAX:
             self._prefetched_bytes += self._base.prefetch(keys)
             self._known.update(dict.fromkeys(self._base.absent))
+            self._known.update(self._base.hot(keys))
 
     def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
         """Set packed records, and delete the keys with None. If this changes something, it takes the next revision.

@@ -14,7 +14,7 @@ mutant = catalogue.mutant
 @mutant("X17a")
 def writes_need_no_right(patches: Patches) -> None:
     """A request is executed whatever the rights of its access key are."""
-    patches.rewrite(Machine, "_apply_batch", ("if not rights.is_admin and", "if False and"))
+    patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
     patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
 
 
@@ -41,3 +41,9 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
 def watches_outlive_their_right(patches: Patches) -> None:
     """A watch goes on although its access key has lost the right to it."""
     patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))
+
+
+@mutant("X17h", aim="changing rights")
+def admitted_writes_keep_their_right(patches: Patches) -> None:
+    """The leader executes a write that it has admitted, although its access key has lost the right since."""
+    patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))
