@@ -15,6 +15,7 @@ not sent.
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -50,15 +51,16 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 from services.shared.work import jobs
-from services.shared.work.worker import Worker
+from services.shared.work.worker import PAUSE_S, Worker
 
 _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
 # Of each process. Both keep the mailer's connections busy while some wait for the store, or for a slow connection.
-_BATCHES_AT_ONCE: Final = 6
+# The first counts emails and not batches, because most batches of a shop that is not very busy have only one.
+_BATCHED_AT_ONCE: Final = 6 * BATCH
 _JOBS_AT_ONCE: Final = 32
-REPEATED_MAX: Final = _BATCHES_AT_ONCE * BATCH + _JOBS_AT_ONCE
+REPEATED_MAX: Final = _BATCHED_AT_ONCE + _JOBS_AT_ONCE
 
 log = structlog.get_logger("services.orders")
 
@@ -75,7 +77,8 @@ class OrderEmails:
         self._known = known
         self._papers = KnownPapers(store)
         self._budget = EmailBudget(store)
-        self._batches = asyncio.Semaphore(_BATCHES_AT_ONCE)
+        self._places = asyncio.Semaphore(_BATCHED_AT_ONCE)
+        self._taking_places = asyncio.Lock()  # batches that each have some of their places would deadlock
         handlers = {jobs.EMAIL_BATCH_JOB: self._handle_batch, jobs.EMAIL_JOB: self._handle_one}
         self.worker = Worker(store, _QUEUE, handlers, at_once=_JOBS_AT_ONCE)
 
@@ -84,10 +87,13 @@ class OrderEmails:
         if run.job.attempt:  # one of them may kill the process, and must not make it repeat the others for days
             await run.finish(success=[_QUEUE.write(job) for job in emails])
             return
-        async with self._batches:
+        async with AsyncExitStack() as places:
+            async with self._taking_places:
+                for _ in emails[:BATCH]:
+                    await places.enter_async_context(self._places)
             records = await self._store.get_many([key for job in emails for key in _keys_of(job)])
             left = await asyncio.gather(*map(self._try_first, emails, records[::2], records[1::2]))
-            await run.finish(success=[write for writes in left for write in writes])
+            await _finish_batch(run, [write for writes in left for write in writes])
 
     async def _try_first(
         self, job: kvstore.Job, record: kvstore.Record | None, address: kvstore.Record | None
@@ -201,6 +207,16 @@ def job_of(email: DueEmail) -> kvstore.Job:
     if email.message is not None:
         arguments["message"] = email.message
     return kvstore.Job(jobs.EMAIL_JOB, subject, now, now, arguments, traceparent=email.traceparent)
+
+
+async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
+    """End a batch. If the store is too full for `writes`, wait for room: the worker would send the whole batch again
+    every minute. Raises what `JobRun.finish` raises."""
+    while not run.is_ended:
+        try:
+            await run.finish(success=writes)
+        except kvstore.QuotaExceeded:
+            await asyncio.sleep(PAUSE_S)
 
 
 def _keys_of(job: kvstore.Job) -> tuple[bytes, bytes]:

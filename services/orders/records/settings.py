@@ -7,7 +7,7 @@
 | `text/{name}/{language}` | `StoredText` |
 | `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`. It exists only with an email |
-| `unsent` | `Unsent`: see `emails/owner.py` |
+| `unsent` | `Unsent` of `emails/owner.py`, with the cursor of all emails. Without it, old ones are sent again |
 | `alarm/{kind}` | `StoredAlert` |
 """
 

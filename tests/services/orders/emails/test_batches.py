@@ -23,6 +23,7 @@ from services.orders.records.orders import address_key, order_key
 from services.orders.records.public_events import EVENT_LOG, DueEmail, customer_news
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, read_shop
 from services.shared.emails.mailers import EmailMessage, NotSent
+from services.shared.emails.smtp import CONNECTIONS_MAX
 from services.shared.emails.writing import Templates
 from services.shared.events.delivery import Delivery
 from services.shared.store.ids import now_ms
@@ -145,9 +146,9 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
     async def is_stuck() -> bool:
         return len(outbox.mails) >= REPEATED_MAX
 
-    await happen(store, order_id, range(200))
+    await happen(store, order_id, range(12 * BATCH))
     await catch_up(store)
-    singles = [job_of(DueEmail(order_id, version, "order-paid")) for version in range(200, 260)]
+    singles = [job_of(DueEmail(order_id, version, "order-paid")) for version in range(12 * BATCH, 260)]
     await store.txn(success=list(map(QUEUE.write, singles)))
     with monkeypatch.context() as patched:
         patched.setattr(kvstore.JobRun, "finish", never_finish)
@@ -205,3 +206,43 @@ async def test_a_damaged_record_is_reported_and_neither_stops_nor_repeats_emails
     await happen(store, 1, range(2, 4))
     await catch_up(store)
     assert (await enqueued(store), list(await recent_alerts(store))) == ([0, 1, 2, 3], [Alarm.DAMAGED_RECORD])
+
+
+async def test_small_batches_keep_all_connections_busy(store: kvstore.Client, order_id: int) -> None:
+    together = asyncio.Barrier(CONNECTIONS_MAX)
+
+    class Slow(Outbox):
+        async def send(self, mail: EmailMessage) -> None:
+            await together.wait()
+            await super().send(mail)
+
+    for version in range(CONNECTIONS_MAX):  # each sale of a shop that is not very busy is a batch
+        await happen(store, order_id, range(version, version + 1))
+        await catch_up(store)
+    async with sending(store, outbox := Slow()):
+        await all_tried(store)
+    assert len(outbox.mails) == CONNECTIONS_MAX
+
+
+async def test_a_full_store_that_refuses_the_job_of_one_email_repeats_no_other(
+    store: kvstore.Client, order_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish, refusals = kvstore.JobRun.finish, [kvstore.QuotaExceeded("full")]
+
+    async def finish_if_room(run: kvstore.JobRun, success: list[kvstore.Operation]) -> bool:
+        if success and refusals:
+            raise refusals.pop()
+        return await finish(run, success=success)
+
+    class Picky(Outbox):
+        async def send(self, mail: EmailMessage) -> None:
+            if not version_of(mail):
+                raise NotSent("mail_refused", "no")
+            await super().send(mail)
+
+    monkeypatch.setattr(kvstore.JobRun, "finish", finish_if_room)
+    await happen(store, order_id, range(3))
+    await catch_up(store)
+    async with sending(store, outbox := Picky()):
+        await all_tried(store)
+    assert (sorted(map(version_of, outbox.mails)), refusals) == ([1, 2], [])
