@@ -58,5 +58,5 @@ async def _check_email_cursor(view: View) -> None:
     prefix = EVENT_LOG.prefix.decode()
     lowest = "" if swept is None else prefix + swept.value.decode(errors="replace").rsplit("-", 2)[0]
     end = f"{prefix}{record.mod_revision:019d}"  # it was written after the events that it has read
-    if not lowest <= unsent.after < end:
+    if unsent.after and not lowest <= unsent.after < end:  # without a cursor, all of the log is read
         view.findings.add(EMAIL_CURSOR, UNSENT_KEY, f"from {lowest or 'the start'} to {end}", unsent.after)

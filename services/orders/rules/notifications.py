@@ -87,7 +87,7 @@ def is_outdated(now: WithParts, notice: Notice) -> bool:
 def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEmail:
     """Return the email of a notice, for the event log. `message` is a text of staff, as it is stored."""
     version = order.events + order.changes  # a new tracking adds no event
-    return DueEmail(order.id, version, *notice, message, tracing.recorded())
+    return DueEmail(order.id, version, *notice, message, tracing.traceparent())
 
 
 def _of_customer(found: WithParts) -> Iterator[Notice]:
