@@ -64,9 +64,9 @@ _TEXTS: Final = {
     TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
 }
 
-# A product with nine variants takes at most 70 operations and compares, and an account with three addresses takes 18. A
+# A product with nine variants takes at most 80 operations and compares, and an account with three addresses takes 18. A
 # transaction may have 1,024.
-_BATCH: Final = 14
+_BATCH: Final = 12
 _AT_ONCE: Final = 4  # batches at a time, so that the store is never idle while the next one is prepared
 _ATTEMPTS_MAX: Final = 8  # an attempt fails only if somebody else writes one of the same records meanwhile
 

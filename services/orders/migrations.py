@@ -10,11 +10,13 @@ from services.contracts.states import RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Refund, decode_refund
+from services.orders.records.products import STOCK, adjustments_of, on_hand_key, reserved_key, sku_in, total_key
 from services.orders.rules.draft import PAYMENT_JOB, Draft, FullOrder, payment_subject
 from services.orders.rules.reconciliation_rules import reverse, set_disputes
 from services.shared.store.ids import now_ms
 from services.shared.store.migrations import Conversion, Migration, Migrations
 from services.shared.store.owners import Service
+from services.shared.store.records import read_ranges
 from services.shared.work import jobs
 
 
@@ -60,11 +62,40 @@ async def _delete(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     return Conversion([kvstore.Delete(record.key)])
 
 
+def _is_old_stock(record: kvstore.Record) -> bool:
+    return record.key.endswith(b"/on_hand")
+
+
+async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """1.0.0 had a counter for each figure of the stock. Replace those of one SKU by the counters of `records/stock.py`.
+    Its orders need no change: none of them is in flight, because they have no `reservation`.
+
+    The new counters have other keys, and the old numbers are added to them. So a process that runs before this, after a
+    restore, finds nothing to sell, and the units that it adds are kept. Nobody writes the old keys any more."""
+    prefix = record.key.removesuffix(b"on_hand")
+    sku, keys = sku_in(prefix[len(STOCK) : -1]), (prefix + b"reserved", prefix + b"allocated")
+    adjustments = adjustments_of(sku)
+    reads = [*map(kvstore.Range, keys), kvstore.Range(adjustments, kvstore.prefix_end(adjustments), limit=1)]
+    *counters, newest = await read_ranges(store, reads)
+    on_hand, reserved, allocated = (int(found[0].value) if found else 0 for found in ((record,), *counters))
+    return Conversion(
+        [
+            kvstore.Add(on_hand_key(sku), on_hand),
+            kvstore.Add(reserved_key(sku), reserved),
+            kvstore.Add(total_key(sku), on_hand + reserved + allocated),
+            *map(kvstore.Delete, (record.key, *keys)),
+            # An import replaces a stock only if its own adjustment has the revision of the counter.
+            *(kvstore.Put(one.key, one.value) for one in newest if one.mod_revision == record.mod_revision),
+        ]
+    )
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(1, "chargebacks become disputes", b"orders/refund/", _is_chargeback, _to_dispute),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
     Migration(2, "delete collected links and their jobs", b"orders/mail", _is_of_collected_links, _delete),
     Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_of_collected_links, _delete),
+    Migration(4, "the stock counts all units in place of the allocated ones", STOCK, _is_old_stock, _to_total),
     report=report_damage,
 )

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 import pyotp
@@ -21,6 +22,12 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
+from services.contracts.catalogue.products import escaped
+from services.contracts.states import OrderState
+from services.orders.migrations import MIGRATIONS
+from services.orders.records.orders import decode_order
+from services.orders.records.products import adjustments_of, on_hand_key
+from services.shared.store.records import revision_of
 from tests.compatibility.archive import RELEASES, Facts, unpack
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.imports import ROOT
@@ -60,11 +67,14 @@ async def test_the_shop_of_a_release_goes_on(
         assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
         with OwnGateway(store, Random(1)).connected() as redis:
             assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
+        stock = await _stock_of_first_release(store)
+        await MIGRATIONS.run(store)
         assert (await audit(store)).violations == []
         assert await _with_unknown_fields(store) == {}
         await compare_erased(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts)
+            await _has_stock(paid, stock)
             await paid.shop.told_orders()
             restored = await paid.get("/v1/restore", paid.staff)
             assert restored["is_open"] is (source == "backup")
@@ -73,6 +83,25 @@ async def test_the_shop_of_a_release_goes_on(
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []
+
+
+async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, int]]:
+    """Return the figures of the stock by SKU, as 1.0.0 has stored them. They include orders in each state."""
+    stock: dict[str, dict[str, int]] = {}
+    async for record in store.scan(prefix=b"orders/stock/"):
+        sku, name = record.key.decode().split("/")[2:4]
+        if name != "adjustment":
+            stock.setdefault(unquote(sku), {"on_hand": 0, "reserved": 0, "allocated": 0})[name] = int(record.value)
+    assert {decode_order(one.value).state async for one in store.scan(prefix=b"orders/order/")} == set(OrderState)
+    return stock
+
+
+async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
+    for sku, figures in stock.items():
+        assert await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) == {"sku": sku, **figures}
+    # An import has set this stock, and no order has changed it. A later import has to see that from the revisions.
+    (imported,) = (await paid.shop.store.range(prefix=adjustments_of("bowl"))).records
+    assert revision_of(await paid.shop.store.get(on_hand_key("bowl"))) == imported.mod_revision
 
 
 async def _with_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:

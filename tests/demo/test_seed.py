@@ -50,7 +50,7 @@ async def check_stock(store: kvstore.Client) -> None:
             adjustment = decode_adjustment(record.value)
             levels[adjustment.sku] += adjustment.delta
             assert adjustment.reason
-    held = [record async for record in store.scan(prefix=b"orders/stock/") if record.key.endswith(b"/on_hand")]
+    held = [record async for record in store.scan(prefix=b"orders/units/") if record.key.endswith(b"/on_hand")]
     assert {record.key.split(b"/")[2].decode(): int(record.value) for record in held} == levels
 
 

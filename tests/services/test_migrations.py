@@ -137,6 +137,20 @@ async def test_a_damaged_position_does_not_keep_the_shop_closed(store: kvstore.C
         assert (await shop.orders.get("/v1/countries")).status == 200
 
 
+async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration(paid: PaidShop) -> None:
+    store = paid.shop.store
+    await paid.shop.stock(paid.staff, "mug", 0)
+    old = {b"on_hand": b"5", b"reserved": b"3", b"allocated": b"2"}
+    await store.txn(success=[kvstore.Put(b"orders/stock/mug/" + name, value) for name, value in old.items()])
+    await problem(await paid.shop.order(paid.buyer, {"mug": 1}), 409, "insufficient_stock")
+    await paid.shop.stock(paid.staff, "mug", 10)
+    await paid.placed({"mug": 1})
+    for _ in range(2):
+        await store.delete(MIGRATIONS.position_key)
+        await MIGRATIONS.run(store)
+        assert await paid.stock_of("mug") == (14, 4, 2)
+
+
 async def test_a_running_process_migrates_an_old_backup(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(migrations, "POLL_S", 0.01)
 

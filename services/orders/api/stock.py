@@ -81,11 +81,10 @@ class StockApi:
         """
         is_staff = is_from_staff(call)
         sku = await self._catalogue.canonical_sku(sku)
-        level = await self._catalogue.stock(sku)
+        level = (await self._catalogue.stocks([sku], for_staff=is_staff)).get(sku)
         if level is None or not (level.item.is_active or is_staff):
             raise no_product(sku)
-        revisions = level.revisions if is_staff else level.revisions[:2]
-        return tagged_response(call.request, encode(_stock_body(level, is_staff)), *revisions)
+        return tagged_response(call.request, encode(_stock_body(level, is_staff)), *level.version)
 
     @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])})
     async def list_stock(self, call: Call, query: StockQuery) -> web.Response:
@@ -95,7 +94,8 @@ class StockApi:
         leaves out those that are not for sale.
         """
         is_staff = is_from_staff(call)
-        levels = await self._catalogue.stocks([unquote(sku) for sku in query.skus.split(",") if sku])
+        skus = [unquote(sku) for sku in query.skus.split(",") if sku]
+        levels = await self._catalogue.stocks(skus, for_staff=is_staff)
         shown = [_stock_body(level, is_staff) for level in levels.values() if level.item.is_active or is_staff]
         return json_response(encode(shown))
 

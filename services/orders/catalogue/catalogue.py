@@ -35,7 +35,6 @@ from services.orders.records.products import (
     Product,
     adjustment_key,
     adjustments_of,
-    allocated_key,
     decode_adjustment,
     decode_item,
     decode_product,
@@ -47,37 +46,39 @@ from services.orders.records.products import (
     reserved_key,
     sku_in,
     spellings_of,
+    total_key,
 )
+from services.orders.records.stock import read_in_flight
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_ranges
+from services.shared.store.records import body_of, encode, read_ranges, record_of, revision_of
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
 _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
 
 
 class StoredItem(Struct, frozen=True):
-    """An item, with the keys and the comparison that an order of it needs. They are made once for each record, and not
+    """An item, with the key and the comparison that an order of it needs. They are made once for each record, and not
     for each order."""
 
     item: Item
     on_hand_key: bytes
-    reserved_key: bytes
     unchanged: kvstore.Compare
 
 
 class StockLevel(Struct, frozen=True):
-    """The stock of an item. `revisions` are those of the item and of the three numbers, in this order."""
+    """The stock of an item. `version` changes with the item and with each figure. `reserved` and `allocated` are read
+    only for staff."""
 
     item: Item
+    version: tuple[int, ...]
     on_hand: int
-    reserved: int
-    allocated: int
-    revisions: tuple[int, ...]
+    reserved: int = 0
+    allocated: int = 0
 
     @property
     def available(self) -> int | None:
@@ -146,7 +147,7 @@ class Catalogue:
         stock: Mapping[str, int] = NOTHING,
         reason: str = "",
     ) -> StoredProduct:
-        """Create a product, or replace `before`, in one transaction. This is `prepare` and then `commit`."""
+        """Create a product, or replace `before`. This is `prepare` and then `commit`."""
         return await self.commit(await self.prepare(given, before, by, stock=stock, reason=reason), by)
 
     async def prepare(
@@ -158,10 +159,11 @@ class Catalogue:
         stock: Mapping[str, int] = NOTHING,
         reason: str = "",
         files: Sequence[ResizedImage] = (),
+        stock_unchanged: Sequence[kvstore.Compare] = (),
     ) -> ProductWrite:
         """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
-        stock on hand, by SKU, with this `reason`. `files` are images that the store may lack. Raises `Problem`:
-        `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
+        stock on hand, by SKU, with this `reason`, if `stock_unchanged` holds. `files` are images that the store may
+        lack. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
         old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
         product = product_of(given, old, self._ids.next(), now, user_id)
         assert stock.keys() <= {one.sku for one in product.variants}
@@ -172,7 +174,9 @@ class Catalogue:
             Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
         ]
         removed = await self._removed_items(product, old)
-        return product_write(product, before, adjustments=added, files=files, removed=removed)
+        return product_write(
+            product, before, adjustments=added, stock_unchanged=stock_unchanged, files=files, removed=removed
+        )
 
     async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
         """Carry out a write, and return the product. Raises `Problem`: `contended` if something has changed
@@ -192,7 +196,8 @@ class Catalogue:
                 by.check(result.ranges)
             raise _contended()
         self.forget(one.sku for one in write.product.variants)
-        return StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
+        stored = StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
+        return await self.commit(write.then(stored), by) if write.then else stored
 
     async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
         """Commit the write that `prepare` returns. After a conflict, call `prepare` again, which has to read
@@ -256,26 +261,30 @@ class Catalogue:
                 continue
             item = decode_item(record.value)
             unchanged = kvstore.unchanged(record.key, record.mod_revision)
-            self._cached[sku] = StoredItem(item, on_hand_key(sku), reserved_key(sku), unchanged)
+            self._cached[sku] = StoredItem(item, on_hand_key(sku), unchanged)
 
     # --- stock --------------------------------------------------------------------------------------------------------
 
-    async def stock(self, sku: str) -> StockLevel | None:
-        """Return the stock of an item, or None if there is no such item."""
-        return (await self.stocks([sku])).get(sku)
-
-    async def stocks(self, skus: Sequence[str]) -> dict[str, StockLevel]:
-        """Return the stock of those items that exist, by SKU and in the given order. It is one read of the store, for
-        at most 250 SKUs."""
-        kinds = (item_key, on_hand_key, reserved_key, allocated_key)
-        records = await self._store.get_many(key_of(sku) for sku in skus for key_of in kinds)
-        levels = {}
+    async def stocks(self, skus: Sequence[str], *, for_staff: bool) -> dict[str, StockLevel]:
+        """Return the stock of those items that exist, by SKU and in the given order. All figures are of one revision.
+        It takes at most 250 SKUs, and one read of the store. For staff, it also reads the orders in flight."""
+        if not skus:
+            return {}
+        kinds = (item_key, on_hand_key, reserved_key, total_key) if for_staff else (item_key, on_hand_key)
+        found = await self._store.txn(success=[kvstore.Range(key_of(sku)) for sku in skus for key_of in kinds])
+        in_flight = await read_in_flight(self._store, found.revision) if for_staff else NOTHING
+        records, levels = list(map(record_of, found.ranges)), {}
         for at, sku in enumerate(skus):
-            item, *numbers = own = records[at * len(kinds) : (at + 1) * len(kinds)]
-            if item is not None:
-                on_hand, reserved, allocated = (int(number.value) if number else 0 for number in numbers)
-                revisions = tuple(record.mod_revision if record else 0 for record in own)
-                levels[sku] = StockLevel(decode_item(item.value), on_hand, reserved, allocated, revisions)
+            stored, *counters = own = records[at * len(kinds) : (at + 1) * len(kinds)]
+            if stored is None:
+                continue
+            item, version = decode_item(stored.value), tuple(map(revision_of, own))
+            on_hand, *others = (int(counter.value) if counter else 0 for counter in counters)
+            if for_staff:
+                reserved, total = others[0] + in_flight[sku], others[1]
+                levels[sku] = StockLevel(item, (*version, reserved), on_hand, reserved, total - on_hand - reserved)
+            else:
+                levels[sku] = StockLevel(item, version, on_hand)
         return levels
 
     async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Response:

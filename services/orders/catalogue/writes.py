@@ -10,7 +10,8 @@ the files.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ from services.orders.records.products import (
     item_of,
     on_hand_key,
     product_key,
+    total_key,
 )
 from services.orders.records.public_events import EVENT_LOG, of_product, stock_changed
 from services.shared.problems import Problem
@@ -44,6 +46,8 @@ from services.shared.store.records import encode
 
 # The longest description in Chinese fits. With its items and its entry in the audit log, it fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
+# A transaction has 1,024 operations and comparisons. 250 new variants take 500, and an adjustment takes four.
+_ADJUSTMENTS_WITH_PRODUCT_MAX: Final = 125
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 
 # The fields whose changes are in the audit log.
@@ -60,13 +64,15 @@ class StoredProduct(Struct, frozen=True):
 
 class ProductWrite(Struct, frozen=True):
     """The transaction that writes `product`. It has no operations if nothing changes. `revision` is that of the record
-    before, or 0. `change` is for the audit log."""
+    before, or 0. `change` is for the audit log. If the adjustments of stock do not fit, `then` returns a second
+    transaction for them. A crash between the two leaves the old stock, and the resumed import adjusts it."""
 
     product: Product
     revision: int
     compare: list[kvstore.Compare]
     operations: list[kvstore.Operation]
     change: Change
+    then: Callable[[StoredProduct], ProductWrite] | None = None
 
 
 def product_write(
@@ -74,6 +80,7 @@ def product_write(
     before: StoredProduct | None,
     *,
     adjustments: Sequence[Adjustment] = (),
+    stock_unchanged: Sequence[kvstore.Compare] = (),
     files: Sequence[ResizedImage] = (),
     removed: Mapping[str, int] = NOTHING,
 ) -> ProductWrite:
@@ -94,7 +101,11 @@ def product_write(
         skus = _write_items(write, old, removed)
         _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(of_product(product.id, skus, is_new=old is None)))
+        if len(adjustments) > _ADJUSTMENTS_WITH_PRODUCT_MAX:
+            then = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
+            return replace(write, change=_change(old, product, ()), then=then)
     if adjustments:
+        write.compare.extend(stock_unchanged)
         write.operations.extend(adjustment_operations(*adjustments))
     return replace(write, change=_change(old, product, adjustments))
 
@@ -156,6 +167,7 @@ def adjustment_operations(*adjustments: Adjustment) -> list[kvstore.Operation]:
         sums[one.sku] = sums.get(one.sku, 0) + one.delta
     return [
         *(kvstore.Add(on_hand_key(sku), delta, min=0, max=STOCK_MAX) for sku, delta in sums.items()),
+        *(kvstore.Add(total_key(sku), delta) for sku, delta in sums.items()),
         EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments)),
         *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments),
     ]

@@ -11,11 +11,10 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - the cart is unchanged, if the order is placed from one.
 
 It writes
-- the stock of each product: `Add(on_hand, -quantity, min=0)` and `Add(reserved, +quantity)`. The quantities of one
-  product are summed first. If there is too little stock, the store refuses the whole transaction. Products without
-  stock tracking are skipped;
-- the counters of unpaid orders, unless the order is paid immediately. The store refuses the transaction if they exceed
-  their limits (`unpaid_budget.py`);
+- the stock of each product: `Add(on_hand, -quantity, min=0)`. The quantities of one product are summed first. If there
+  is too little stock, the store refuses the whole transaction. Products without stock tracking are skipped;
+- `Add(reserved, +quantity)` for each product, unless the order is paid immediately (`records/stock.py`);
+- the counters of unpaid orders. The store refuses the transaction if they exceed their limits (`unpaid_budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
   includes a payment, the payment and its job replace the expiry job;
@@ -76,7 +75,7 @@ from services.orders.records.orders import (
     order_key,
 )
 from services.orders.records.prices import take_coupon
-from services.orders.records.products import Currency, Item, allocated_key
+from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.unpaid_counts import bounded, over_budget
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
@@ -256,9 +255,7 @@ class OrderPlacement:
                 unchanged += map(kvstore.absent, blocks)
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
                 unchanged.append(await self._customer_limits.check(order, limited))
-            limits: dict[bytes, int] = {}
-            if order.reservation is not None and order.reservation is not Reservation.PAYING:
-                limits = await self._budget.limits(order, order.reservation)
+            limits = await self._budget.limits(order, order.reservation) if order.reservation else {}
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
@@ -418,17 +415,16 @@ class OrderPlacement:
         the cart have changed, if another order has the same id, or if the account is erased."""
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
-        success: list[kvstore.Operation] = []
-        for stored, line in zip(products, order.lines, strict=True):
-            compare.append(stored.unchanged)
-            if line.is_counted:
-                held_key = stored.reserved_key if order.total else allocated_key(line.sku)
-                success += (
-                    kvstore.Add(stored.on_hand_key, -line.quantity, min=0),
-                    kvstore.Add(held_key, line.quantity),
-                )
+        compare += [stored.unchanged for stored in products]
+        success: list[kvstore.Operation] = [
+            kvstore.Add(stored.on_hand_key, -line.quantity, 0)
+            for stored, line in zip(products, order.lines, strict=True)
+            if line.is_counted
+        ]
         if terms.offer is not None:
             success += take_coupon(order, terms.offer.coupon.limit)
+        if order.reservation not in (None, Reservation.PAYING):
+            success += [kvstore.Add(reserved_key(line.sku), line.quantity) for line in order.lines if line.is_counted]
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
@@ -442,9 +438,8 @@ class OrderPlacement:
             if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
                 return over_budget()
             counted = [line for line in order.lines if line.is_counted]
-            position, is_second = divmod(refusal.operation[0], 2)
-            if position == len(counted):
-                return used_up(by_customer=bool(is_second))
+            if (position := refusal.operation[0]) >= len(counted):
+                return used_up(by_customer=position > len(counted))
             return _insufficient(counted[position], requested)
 
         body = placed_body(order, order.expires_ms)

@@ -4,7 +4,7 @@ An attacker can get any number of accounts, emails and IP addresses, so the limi
 
 | `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
 |---|---|---|
-| `paying` | came with an immediate payment, such as a card | any amount, for `PAYING_MS` |
+| `paying` | came with an immediate payment, such as a card | see below. It lasts for `PAYING_MS` |
 | `large` | the same, has over `SMALL_UNITS`, and waits for the customer | half of what the next two leave |
 | `minutes` | came without a payment, or its payment did not succeed | half |
 | `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
@@ -12,6 +12,12 @@ An attacker can get any number of accounts, emails and IP addresses, so the limi
 Example: a shop has 600 units, and `stock_percent` is 25. Orders by transfer may hold 150 of them. A further one is
 refused, and the owner gets an alert. An order by card is still taken. If its card is declined, it must fit into the
 300 units for `minutes`. If it does not fit, it expires at once.
+
+Orders that are `paying` have two counts of their own, so neither the other rows nor the other size can use them up.
+They have no limit for each product, which would cost every sale an operation for each line.
+- Small orders may hold `SMALL_UNITS` for each of `Budget.orders`. In a flash sale, that may be all the stock.
+- A larger one is taken while the other large ones hold at most half of the shop's stock. Its own units do not count
+  yet, because a paying customer may buy everything.
 
 The limits are bounds on `Add`, so the store checks them in the order's transaction (`records/unpaid_counts.py`).
 `emails/budget.py` has the limit on emails.
@@ -35,7 +41,8 @@ from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import readable
 from services.orders.records.orders import SMALL_UNITS, Order, Reservation
 from services.orders.records.products import ITEMS, decode_item, on_hand_key, reserved_key
-from services.orders.records.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key
+from services.orders.records.stock import units_in_flight
+from services.orders.records.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, paying_key, units_key
 from services.orders.rules import cancellation_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
@@ -50,6 +57,9 @@ _MINUTES_PERCENT: Final = 50
 _PAGE: Final = 500  # items. Their two numbers fit into one transaction
 # The sum of the stock is used this long for each item. Reading it takes under a hundredth of that time.
 _SUM_LASTS_S: Final = 0.005
+# Sales use the settings this long, so they need no read. An admin can wait that long for a change to take effect.
+_SETTINGS_LAST_S: Final = 10.0
+_decode_number: Final = msgspec.json.Decoder(int).decode
 
 T = TypeVar("T")
 
@@ -68,15 +78,20 @@ class UnpaidBudget:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._orders = OrderStore(store)
+        self._settings = Budget()
+        self._settings_until_s = 0.0
         self._stock = 0
         self._stock_until_s = 0.0
         self._summing = asyncio.Lock()
 
     async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
         """Return the limits that must hold after an order gets this reservation, by key. Raises `KvError`."""
-        skus = [line.sku for line in order.lines if line.is_counted]
+        if reservation is Reservation.PAYING:
+            return await self._limit_of_paying(order.units)
+        skus, own = [line.sku for line in order.lines if line.is_counted], units_in_flight(order)
         settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
-        budget, stocks = budget_in(settings), _stocks(numbers)
+        budget = budget_in(settings)
+        stocks = [stock + own.get(sku, 0) for sku, stock in zip(skus, _stocks(numbers), strict=True)]
         if reservation is Reservation.LARGE:
             return await self._limit_of_large(sum(stocks)) if budget.stock_percent < 100 else {}
         limits = {ORDERS_KEY: budget.orders}
@@ -96,6 +111,17 @@ class UnpaidBudget:
                     of_shop = min(of_shop, share)
             limits[units_key(reservation)] = of_shop
         return limits
+
+    async def _limit_of_paying(self, units: int) -> dict[bytes, int]:
+        """Return the limit for an order with an immediate payment. It seldom reads from the store."""
+        if (now_s := time.monotonic()) >= self._settings_until_s:
+            self._settings = budget_in(await self._store.get(BUDGET_KEY))
+            self._settings_until_s = now_s + _SETTINGS_LAST_S
+        if not units or self._settings.stock_percent == 100:
+            return {}
+        if units <= SMALL_UNITS:
+            return {paying_key(units): self._settings.orders * SMALL_UNITS}
+        return {paying_key(units): await self._stock_of_shop() // 2 + units}
 
     async def _limit_of_large(self, own_stock: int) -> dict[bytes, int]:
         """An attacker can leave a payment page open. But these orders have a count of their own, so that other unpaid
@@ -143,7 +169,7 @@ class UnpaidBudget:
             await self._orders.finish(run, order_id, end, found)
 
     async def _stock_of_shop(self) -> int:
-        """Return the units that are on hand or reserved, of all products that are for sale."""
+        """Return the units in the counters `on_hand` and `reserved`, of all products that are for sale."""
         if self._stock and self._summing.locked():
             return self._stock  # in a large catalogue, the new sum takes seconds
         async with self._summing:
@@ -151,7 +177,8 @@ class UnpaidBudget:
                 items = await readable(self._store, [one async for one in self._store.scan(prefix=ITEMS)], decode_item)
                 skus, units = [item.sku for item in items if item.is_active and item.is_counted], 0
                 for at in range(0, len(skus), _PAGE):
-                    units += sum(_stocks(await self._store.get_many(_stock_keys(skus[at : at + _PAGE]))))
+                    numbers = await self._store.get_many(_stock_keys(skus[at : at + _PAGE]))
+                    units += sum(await readable(self._store, numbers, _decode_number))
                 self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
         return self._stock
 

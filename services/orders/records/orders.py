@@ -4,7 +4,7 @@
 |---|---|
 | `order/{id}` | `Order` |
 | `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
-| `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
+| `order-state/{state}/{inverted id}` | the index by state, newest first. Nothing, or units in flight: see `stock.py` |
 | `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
 | `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
 | `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
@@ -77,7 +77,7 @@ _HOLD_REASONS: Final = frozenset(HoldReason)
 
 
 class StockHeld(StrEnum):
-    """The stock counter in which the stock of an order's unshipped units counts: reserved, allocated, or neither."""
+    """The figure of the stock in which an order's unshipped units count: reserved, allocated, or neither."""
 
     RESERVED = "reserved"
     ALLOCATED = "allocated"
@@ -167,7 +167,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `edition`: how often staff have issued its invoice again.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each change
       of the refunded money or of the attention codes. The expected response to a capture or refund does not count.
-    - `stock`: the number in which the stock of the unshipped units counts.
+    - `stock`: the figure of the stock in which the unshipped units count.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
@@ -246,6 +246,12 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.with_payment and self.events == 2
 
     @property
+    def is_in_flight(self) -> bool:
+        """Whether it `is_first_paying` with an immediate payment. Its units are reserved, but are not in the counters
+        `reserved` yet (`stock.py`)."""
+        return self.reservation is Reservation.PAYING and self.is_first_paying
+
+    @property
     def is_unpaid(self) -> bool:
         """Whether the order reserves goods that are not paid yet."""
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
@@ -272,7 +278,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def units(self) -> int:
         """The units of counted stock that the order keeps from other customers, until they are delivered."""
-        return sum(line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted)
+        return sum([line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted])
 
     @property
     def is_under_way(self) -> bool:

@@ -9,9 +9,7 @@
 | `category/{id}` | `Category` |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
 | `picture/{hash}/of/{id}` | nothing: the products that show this image |
-| `stock/{sku}/on_hand` | an integer: units that can be sold |
-| `stock/{sku}/reserved` | an integer: units of orders that are not paid yet |
-| `stock/{sku}/allocated` | an integer: units of paid orders that are not shipped yet |
+| `units/{sku}/on_hand`, `…/reserved`, `…/total` | integers: the counters of the stock. See `stock.py` |
 | `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a change of `on_hand` that staff made; the newest comes first |
 
 In a key, a SKU has `%2F` for a slash and `%25` for a percent sign. Products and items are never deleted.
@@ -55,6 +53,7 @@ ITEMS: Final = b"orders/item/"
 CATEGORIES: Final = b"orders/category/"
 PICTURES: Final = b"orders/picture/"
 STOCK: Final = b"orders/stock/"
+UNITS: Final = b"orders/units/"
 
 _OPTIONS_CHARS_MAX: Final = 200  # in the name of an item. The rest is left for the product's name
 
@@ -244,15 +243,15 @@ def image_user_key(image_hash: str, product_id: int) -> bytes:
 
 
 def on_hand_key(sku: str) -> bytes:
-    return STOCK + _in_key(sku) + b"/on_hand"
+    return UNITS + _in_key(sku) + b"/on_hand"
 
 
 def reserved_key(sku: str) -> bytes:
-    return STOCK + _in_key(sku) + b"/reserved"
+    return UNITS + _in_key(sku) + b"/reserved"
 
 
-def allocated_key(sku: str) -> bytes:
-    return STOCK + _in_key(sku) + b"/allocated"
+def total_key(sku: str) -> bytes:
+    return UNITS + _in_key(sku) + b"/total"
 
 
 def adjustments_of(sku: str) -> bytes:

@@ -6,6 +6,7 @@
 | `orders` | the orders whose `reservation` is `minutes` or `days` |
 | `coupon/{CODE}` | those of these orders that have this coupon, if it has a limit |
 | `large`, `minutes`, `days` | the `units` of the orders with this reservation |
+| `paying/small`, `paying/large` | the same for `paying`: of orders with up to `SMALL_UNITS`, and of the others |
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import kvstore
-from services.orders.records.orders import Order, Reservation
+from services.orders.records.orders import SMALL_UNITS, Order, Reservation
 from services.shared.problems import Problem
 
 COUNTS: Final = b"orders/budget/count/"
@@ -25,14 +26,22 @@ def units_key(reservation: Reservation) -> bytes:
     return COUNTS + reservation.encode()
 
 
+def paying_key(units: int) -> bytes:
+    """Return the key of the count for an order with an immediate payment and this many units."""
+    return COUNTS + (b"paying/large" if units > SMALL_UNITS else b"paying/small")
+
+
 def coupon_count_key(code: str) -> bytes:
     return COUNTS + b"coupon/" + code.encode()
 
 
 def counts_of(order: Order) -> dict[bytes, int]:
     """Return what an order adds to each count, by key."""
-    if order.reservation is None or order.reservation is Reservation.PAYING:
+    if order.reservation is None:
         return {}
+    if order.reservation is Reservation.PAYING:
+        units = order.units
+        return {paying_key(units): units}
     if order.reservation is Reservation.LARGE:
         return {units_key(order.reservation): order.units}
     coupon = {coupon_count_key(order.quote.coupon): 1} if order.coupon_max else {}

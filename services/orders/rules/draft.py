@@ -15,7 +15,7 @@ reserved to allocated, and adds the index entries, the events, and the job for t
 Every draft does this:
 - It writes the order's record, even if only a part has changed. This serialises all changes of one order.
 - It changes stock by atomic `Add`, so orders of the same product do not conflict. Stock never falls below 0. Lines
-  without stock tracking are skipped.
+  without stock tracking are skipped. `records/stock.py` says which counters change.
 - It writes an event for each new state into the order's history. (For a typical sale they are derived from the order:
   `first_events`.)
 - It appends these events, other visible changes and stock changes to the outbox, for other services
@@ -83,8 +83,8 @@ from services.orders.records.orders import (
     user_order_key,
 )
 from services.orders.records.prices import give_back_coupon, take_coupon
-from services.orders.records.products import allocated_key, on_hand_key, reserved_key
 from services.orders.records.public_events import EVENT_LOG, of_order, placed, shop_news, stock_of_order
+from services.orders.records.stock import stock_writes, units_in_flight
 from services.orders.records.texts import clear_texts, is_same_text, new_text_key, seal_text
 from services.orders.records.unpaid_counts import bounded, recount
 from services.orders.rules.bodies import order_of, part_body
@@ -96,8 +96,7 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 from services.shared.work import jobs
 
-# The three stock counters of a product, and their indexes in a list of changes.
-_STOCK_KEYS: Final = (on_hand_key, reserved_key, allocated_key)
+# The indexes of the three figures of the stock in a list of changes.
 _ON_HAND: Final = 0
 _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 
@@ -460,7 +459,7 @@ class Draft:
         self._stock[sku][_ON_HAND] -= quantity
 
     def hold_stock_as(self, held: StockHeld) -> None:
-        """Move the stock of the unshipped units to another stock counter. With `NONE` it is on hand again."""
+        """Move the stock of the unshipped units to another figure. With `NONE` it is on hand again."""
         source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
@@ -506,12 +505,8 @@ class Draft:
         for line in order.lines:
             if not line.is_counted:
                 stock.pop(line.sku, None)
-        writes: list[kvstore.Operation] = [
-            kvstore.Add(key_of(sku), delta, min=0)
-            for sku, changes in stock.items()
-            for key_of, delta in zip(_STOCK_KEYS, changes, strict=True)
-            if delta
-        ]
+        landed = {} if order.is_in_flight else units_in_flight(before)
+        writes: list[kvstore.Operation] = [*stock_writes(stock, landed)]
         if before.is_first_paying and self._events == paid_events(order.id, self.now_ms):
             order = replace(order, paid_ms=self.now_ms)
         else:
@@ -532,13 +527,13 @@ class Draft:
             if order.quote.coupon and _holds_coupon(order) != _holds_coupon(before):
                 writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
+        if order.state is not before.state or landed:
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
         if order.needs_attention != before.needs_attention:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
-        if reservation or before.reservation is not Reservation.PAYING:  # the call would cost every sale more
-            writes += recount(before, order)
+        writes += recount(before, order)
         if order.is_mailed:
             writes += [email_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
         happened = self._order_events()
@@ -613,14 +608,14 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     A `Draft` could write the same, but that would make placing an order a fifth slower."""
     if payment is not None:
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
-    stored = encode(order)
+    stored, in_flight = encode(order), units_in_flight(order)
     # With a payment, the provider has to act next, so nobody is notified yet.
     new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     news = news_for_shop(None, new) if new else order.needs_attention.split()
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
-        kvstore.Put(order_state_key(order.state, order.id), b""),
+        kvstore.Put(order_state_key(order.state, order.id), encode(in_flight) if in_flight else b""),
         EVENT_LOG.append(placed(order), *(shop_news(order.id, news) if news else ())),
     ]
     if payment is not None:
@@ -630,8 +625,7 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if order.needs_attention:
         writes.append(kvstore.Put(attention_key(order.id), order.needs_attention.encode()))
-    if order.reservation is not Reservation.PAYING:
-        writes += recount(None, order)
+    writes += recount(None, order)
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     if new and order.is_mailed:

@@ -78,7 +78,7 @@ async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, mon
 
     async def read_late(view: Any) -> Any:
         work = await read_jobs(view)
-        for prefix in ("orders/order/", "orders/payment/", "orders/stock/"):
+        for prefix in ("orders/order/", "orders/payment/", "orders/stock/", "orders/units/"):
             await damaged.delete_all(prefix)
         return work
 

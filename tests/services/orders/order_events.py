@@ -13,6 +13,9 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.bodies import order_of, part_body
 from services.orders.rules.draft import Draft, parts_of
 
+# The figures of the stock that each counter has, if no order is in flight.
+COUNTERS = {"on_hand": ["on_hand"], "reserved": ["reserved"], "total": ["on_hand", "reserved", "allocated"]}
+
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return the writes of a draft. Fail if the order or one of its parts looks different without an event."""
@@ -35,10 +38,11 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
             old = parts_of(before, kind).get(number)
             assert part is old or _seen(part) == _seen(old) or (kind.machine.noun, number) in told, part
     stock = {
-        f"orders/stock/{event.data['sku']}/{name}".encode(): event.data[name]
+        f"orders/units/{event.data['sku']}/{name}".encode(): delta
         for event in events
-        for name in ("on_hand", "reserved", "allocated")
-        if event.data.get(name)
+        if event.type == "stock.changed"
+        for name, figures in COUNTERS.items()
+        if (delta := sum(event.data[figure] for figure in figures))
     }
     assert stock == {one.key: one.delta for one in operations if isinstance(one, kvstore.Add)}
     return operations

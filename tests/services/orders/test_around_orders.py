@@ -196,7 +196,7 @@ async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -
         product = {"name": name, "price": 10, "currency": "EUR"}
         response = await paid.shop.orders.put(f"/v1/products/p{number}", json=product, headers=paid.staff.headers)
         assert response.status == 201
-        await paid.shop.store.put(f"orders/stock/p{number}/on_hand".encode(), b"1000")
+        await paid.shop.store.put(f"orders/units/p{number}/on_hand".encode(), b"1000")
     orders = [await paid.placed({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
     newest = [order["id"] for order in reversed(orders)]
     for query in (

@@ -137,7 +137,7 @@ async def test_stock_has_a_minimum_and_a_maximum(shop: Shop) -> None:
     await problem(response, 409, "insufficient_stock")
     assert await shop.on_hand("cup") == 10
 
-    await shop.store.put(b"orders/stock/cup/on_hand", b"%d" % (2**53 - 2))
+    await shop.store.put(b"orders/units/cup/on_hand", b"%d" % (2**53 - 2))
     response = await shop.orders.post(
         "/v1/products/cup/stock", json={"delta": 2, "reason": "count"}, headers=staff.once()
     )
@@ -195,6 +195,7 @@ async def test_stock_of_an_unknown_product(shop: Shop) -> None:
         assert response.status == 404
         assert (await response.json(content_type=None))["code"] == "not_found"
     assert (await shop.store.range(prefix=b"orders/stock/")).records == ()
+    assert (await shop.store.range(prefix=b"orders/units/")).records == ()
 
 
 # --- placing an order -------------------------------------------------------------------------------------------------
@@ -558,7 +559,7 @@ async def test_a_repeated_request_settles_an_unknown_outcome(shop: Shop, monkeyp
 async def test_an_unexpected_error_is_a_500(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    await shop.store.put(b"orders/stock/cup/on_hand", b"many")
+    await shop.store.put(b"orders/units/cup/on_hand", b"many")
     response = await shop.order(ada, {"cup": 1})
     found = await problem(response, 500, "internal")
     assert "number" not in found["detail"]

@@ -425,7 +425,7 @@ async def no_stock_for_what_was_never_lost(it: Damaged) -> str:
 @damage("stock_allocated")
 async def stock_for_what_was_lost(it: Damaged) -> str:
     await it.line("lost parcel", unheld=1)
-    return "orders/stock/cup/allocated"
+    return "orders/units/cup/on_hand"
 
 
 @damage("shipment_restocked")
@@ -649,32 +649,46 @@ async def a_job_at_another_time(it: Damaged) -> str:
 
 @damage("stock_balance")
 async def more_stock_than_the_adjustments_say(it: Damaged) -> str:
-    await it.store.add(b"orders/stock/cup/on_hand", 1)
-    return "orders/stock/cup/on_hand"
+    await it.store.add(b"orders/units/cup/on_hand", 1)
+    await it.store.add(b"orders/units/cup/total", 1)
+    return "orders/units/cup/total"
 
 
 @damage("stock_balance")
 async def an_adjustment_that_is_gone(it: Damaged) -> str:
     await it.delete((await it.keys("orders/stock/cup/adjustment/"))[0])
-    return "orders/stock/cup/on_hand"
+    return "orders/units/cup/total"
 
 
 @damage("stock_reserved")
 async def reserved_for_nobody(it: Damaged) -> str:
-    await it.store.add(b"orders/stock/cup/reserved", 1)
-    return "orders/stock/cup/reserved"
+    await it.store.add(b"orders/units/cup/reserved", 1)
+    return "orders/units/cup/reserved"
 
 
 @damage("stock_allocated")
 async def allocated_for_nobody(it: Damaged) -> str:
-    await it.store.add(b"orders/stock/pot/allocated", -1)
-    return "orders/stock/pot/allocated"
+    await it.store.add(b"orders/units/pot/on_hand", -1)
+    return "orders/units/pot/on_hand"
+
+
+@damage("stock_in_flight")
+async def in_flight_without_a_payment(it: Damaged) -> str:
+    key = f"orders/order-state/pending_payment/{LARGEST - it.orders['placed']:016d}"
+    await it.put(key, b'{"cup":1}')
+    return key
+
+
+@damage("stock_key")
+async def a_counter_of_another_kind(it: Damaged) -> str:
+    await it.put("orders/units/cup/allocated", b"1")
+    return "orders/units/cup/allocated"
 
 
 @damage("stock_negative")
 async def negative_stock(it: Damaged) -> str:
-    await it.store.add(b"orders/stock/cup/on_hand", -1000)
-    return "orders/stock/cup/on_hand"
+    await it.store.add(b"orders/units/cup/on_hand", -1000)
+    return "orders/units/cup/on_hand"
 
 
 @damage("stock_product")
@@ -767,8 +781,8 @@ async def a_torn_order(it: Damaged) -> str:
 
 @damage("unreadable")
 async def stock_that_is_no_number(it: Damaged) -> str:
-    await it.put("orders/stock/cup/reserved", b"many")
-    return "orders/stock/cup/reserved"
+    await it.put("orders/units/cup/reserved", b"many")
+    return "orders/units/cup/reserved"
 
 
 @damage("record_key")

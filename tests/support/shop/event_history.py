@@ -9,15 +9,17 @@ from urllib.parse import unquote
 import kvstore
 from services.contracts.catalogue.products import escaped
 from services.contracts.events import ORDER_TYPES, USER_TYPES
+from services.orders.catalogue.catalogue import Catalogue
 from services.orders.records.public_events import EVENT_LOG
 from services.users.records import EVENTS
 
+_FIGURES = ("on_hand", "reserved", "allocated")
 # The records whose changes have events. The group is the id in the subject.
 _TOLD = (
     (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
     (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),
     (re.compile(r"orders/product/0*(\d+)"), "products"),
-    (re.compile(r"orders/stock/([^/]+)"), "stock"),
+    (re.compile(r"orders/(?:stock|units)/([^/]+)"), "stock"),
     (re.compile(r"users/(?:user|address)/(\d+)"), "users"),
 )
 
@@ -34,11 +36,12 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> None:
                 assert "@" not in str(event.data)
                 told[event.revision].add(event.subject)
                 if event.type == "stock.changed":
-                    names = ("on_hand", "reserved", "allocated")
-                    stock.update({f"{event.subject}/{name}": event.data[name] for name in names})
-    numbers = [one async for one in store.scan(prefix=b"orders/stock/") if b"/adjustment/" not in one.key]
-    held = {tuple(one.key.decode().split("/")[2:]): int(one.value) for one in numbers}
-    assert stock == Counter({f"stock/{escaped(unquote(sku))}/{name}": value for (sku, name), value in held.items()})
+                    stock.update({f"{event.subject}/{name}": event.data[name] for name in _FIGURES})
+    skus = {unquote(one.key.decode().split("/")[2]) async for one in store.scan(prefix=b"orders/units/")}
+    levels = await Catalogue(store).stocks(sorted(skus), for_staff=True)
+    assert stock == Counter(
+        {f"stock/{escaped(sku)}/{name}": getattr(level, name) for sku, level in levels.items() for name in _FIGURES}
+    )
     last = max(told)
     seen = set()
     async with store.watch(b"", b"", from_revision=1) as changes:

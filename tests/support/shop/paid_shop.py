@@ -21,6 +21,7 @@ from demo.sandbox import failures
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from demo.sandbox.process import sandbox
 from services.orders.app import Settings
+from services.orders.catalogue.catalogue import Catalogue
 from services.orders.jobs import OrderJobs
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import OpenProvider
@@ -234,12 +235,8 @@ class PaidShop:
 
     async def stock_of(self, sku: str) -> tuple[int, int, int]:
         """Return the numbers on hand, reserved and allocated."""
-        records = [
-            await self._store.get(f"orders/stock/{sku}/{kind}".encode())
-            for kind in ("on_hand", "reserved", "allocated")
-        ]
-        on_hand, reserved, allocated = (int(record.value) if record is not None else 0 for record in records)
-        return on_hand, reserved, allocated
+        level = (await Catalogue(self._store).stocks([sku], for_staff=True))[sku]
+        return level.on_hand, level.reserved, level.allocated
 
     async def types_of(self, order: dict[str, Any]) -> list[str]:
         """Return the types of an order's events, oldest first."""

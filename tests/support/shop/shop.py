@@ -292,10 +292,10 @@ class Shop:
         return decode_item(record.value).product_id
 
     async def on_hand(self, sku: str) -> int:
-        return await self._number(f"orders/stock/{sku}/on_hand")
+        return await self._number(f"orders/units/{sku}/on_hand")
 
     async def reserved(self, sku: str) -> int:
-        return await self._number(f"orders/stock/{sku}/reserved")
+        return await self._number(f"orders/units/{sku}/reserved")
 
     async def _number(self, key: str) -> int:
         record = await self.store.get(key.encode())

@@ -27,7 +27,8 @@ class DurableJobs(Struct, frozen=True):
 class Case(Struct, frozen=True):
     """An order, its parts in the order of their keys, and what else must agree with it. `attention` is the order's
     entry in the index of orders that need attention. `cart` is the cart that the order names. Both may be None.
-    `open_returns` are the keys of its entries in the index of open returns."""
+    `open_returns` are the keys of its entries in the index of open returns. `listed` is the value of its entry in the
+    index by state."""
 
     key: bytes
     order: Order
@@ -44,6 +45,7 @@ class Case(Struct, frozen=True):
     has_address: bool
     open_returns: frozenset[bytes]
     has_proof: bool = False
+    listed: bytes = b""
 
     def part(self, kind: str, number: int) -> bytes:
         """Return the key of a part, such as payment 2."""

@@ -115,7 +115,7 @@ class OrderPass:
 
     async def _check(self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], with_address: set[int]) -> None:
         view = self._view
-        in_state_index = await view.get([state_index_key(order) for _, order, _ in orders], keys_only=True)
+        in_state_index = await view.get([state_index_key(order) for _, order, _ in orders])
         in_user_index = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
         attention = await view.get([attention_index_key(order) for _, order, _ in orders])
         of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
@@ -123,7 +123,7 @@ class OrderPass:
         proofs = await view.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders], keys_only=True)
         carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
-            why, cart = attention[at], carts[at]
+            why, cart, entry = attention[at], carts[at], in_state_index[at]
             parts["event"][:0] = first_events(order)
             case = Case(
                 key=key,
@@ -134,7 +134,8 @@ class OrderPass:
                 returns=tuple(parts["return"]),
                 events=tuple(parts["event"]),
                 jobs=self._jobs,
-                in_state_index=in_state_index[at] is not None,
+                in_state_index=entry is not None,
+                listed=entry.value if entry is not None else b"",
                 in_user_index=in_user_index[at] is not None,
                 attention=why.value.decode(errors="replace") if why is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,

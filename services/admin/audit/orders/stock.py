@@ -2,6 +2,9 @@
 
 The numbers that should be there are added up twice: from the orders (`Promised`), and from the adjustments. One entry
 for each product is in memory.
+
+The store has the counters `on_hand`, `reserved` and `total`, and lists of the units in flight. The checks prove each of
+them, so the figures that the shop derives from them are right as well.
 """
 
 from __future__ import annotations
@@ -10,18 +13,35 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 
 from services.admin.audit.findings import Checks, Difference, declare
 from services.admin.audit.orders.goods import summed
-from services.admin.audit.orders.order_case import Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_indexes import state_index_key
 from services.admin.audit.view import RECORD_KEY, View
-from services.orders.records.products import STOCK, decode_adjustment, item_key, on_hand_key, sku_in
+from services.orders.records.products import STOCK, UNITS, decode_adjustment, item_key, on_hand_key, sku_in
 
+_COUNTERS: Final = ("on_hand", "reserved", "total")
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
 STOCK_KEY: Final = declare(
-    "stock_key", "The stock of a product has three numbers and its adjustments, and no other records."
+    "stock_key", "The stock of a product has three counters and its adjustments, and no other records."
 )
+
+
+def _is_in_flight(case: Case) -> bool:
+    """Return whether an order came with an immediate payment, and nothing has happened to it since."""
+    return case.order.reservation == "paying" and [one.type for one in case.events[1:]] == ["payment.authorising"]
+
+
+@ORDER_CHECKS("stock_in_flight")
+def stock_in_flight(case: Case) -> Iterator[Difference]:
+    """The index by state lists the units of each order whose immediate payment has no result yet, and of no other."""
+    units = {line.sku: line.quantity for line in case.order.lines if line.is_counted and _is_in_flight(case)}
+    expected = msgspec.json.encode(units) if units else b""
+    if case.in_state_index and case.listed != expected:
+        yield Difference(state_index_key(case.order), expected or "no units", case.listed or "no units")
 
 
 class Promised:
@@ -29,6 +49,7 @@ class Promised:
 
     def __init__(self) -> None:
         self.reserved: Counter[str] = Counter()
+        self.in_flight: Counter[str] = Counter()
         self.allocated: Counter[str] = Counter()
         self.shipped: Counter[str] = Counter()
         self.restocked: Counter[str] = Counter()
@@ -36,6 +57,7 @@ class Promised:
     def add(self, case: Case) -> None:
         """Add the goods of one order. A line whose stock was not counted when it was ordered changes no number."""
         uncounted = {line.sku for line in case.order.lines if not line.is_counted}
+        unpaid = self.in_flight if _is_in_flight(case) else self.reserved
         for line in case.order.lines:
             self.shipped[line.sku] += 0  # it needs an item in any case
             if not line.is_counted:
@@ -43,7 +65,7 @@ class Promised:
             held = line.quantity - line.cancelled - line.shipped - line.unheld
             self.shipped[line.sku] += line.written_off
             if case.order.stock == "reserved":
-                self.reserved[line.sku] += held
+                unpaid[line.sku] += held
             elif case.order.stock == "allocated":
                 self.allocated[line.sku] += held
         # Not `+=`: that looks at all products.
@@ -61,18 +83,19 @@ class Promised:
 
 class ProductStock(Struct):
     """The stock of one product. The first numbers are those in the store, and `adjusted` is the sum of the adjustments.
-    The last four follow from the orders."""
+    The last five follow from the orders."""
 
     sku: str
     has_record: bool = False
     on_hand: int = 0
     reserved: int = 0
-    allocated: int = 0
+    total: int = 0
     adjusted: int = 0
     orders_reserved: int = 0
     orders_allocated: int = 0
     shipped: int = 0
     restocked: int = 0
+    in_flight: int = 0
 
     def key(self, what: str) -> bytes:
         return on_hand_key(self.sku).removesuffix(b"on_hand") + what.encode()
@@ -80,31 +103,33 @@ class ProductStock(Struct):
 
 @PRODUCT_CHECKS("stock_balance")
 def stock_balance(stock: ProductStock) -> Iterator[Difference]:
-    """For each product, on_hand + reserved + allocated + shipped − restocked is the sum of its adjustments. Goods that
-    were lost or written off count as shipped."""
-    found = stock.on_hand + stock.reserved + stock.allocated + stock.shipped - stock.restocked
+    """For each product, total + shipped − restocked is the sum of its adjustments. Goods that were lost or written
+    off count as shipped."""
+    found = stock.total + stock.shipped - stock.restocked
     if found != stock.adjusted:
-        yield Difference(stock.key("on_hand"), f"a sum of {stock.adjusted}", found)
+        yield Difference(stock.key("total"), f"a sum of {stock.adjusted}", found)
 
 
 @PRODUCT_CHECKS("stock_reserved")
 def stock_reserved(stock: ProductStock) -> Iterator[Difference]:
-    """The reserved stock of a product is the sum of what unpaid orders hold."""
+    """The counter of reserved units is the sum of what unpaid orders hold, without those in flight."""
     if stock.reserved != stock.orders_reserved:
         yield Difference(stock.key("reserved"), stock.orders_reserved, stock.reserved)
 
 
 @PRODUCT_CHECKS("stock_allocated")
 def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
-    """The allocated stock of a product is the sum of what paid orders hold and have not shipped."""
-    if stock.allocated != stock.orders_allocated:
-        yield Difference(stock.key("allocated"), stock.orders_allocated, stock.allocated)
+    """The units that are neither on hand nor held for unpaid orders are those that paid orders hold and have not
+    shipped."""
+    allocated = stock.total - stock.on_hand - stock.orders_reserved - stock.in_flight
+    if allocated != stock.orders_allocated:
+        yield Difference(stock.key("on_hand"), f"{stock.orders_allocated} allocated", allocated)
 
 
 @PRODUCT_CHECKS("stock_negative")
 def stock_negative(stock: ProductStock) -> Iterator[Difference]:
     """No stock number is negative. So nobody can buy goods that do not exist."""
-    for what in ("on_hand", "reserved", "allocated"):
+    for what in _COUNTERS:
         number = getattr(stock, what)
         if number < 0:
             yield Difference(stock.key(what), "at least 0", number)
@@ -127,22 +152,32 @@ async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
             found = stocks[sku] = ProductStock(sku)
         return found
 
-    async for record in view.scan(STOCK):
-        name, _, rest = record.key[len(STOCK) :].partition(b"/")
-        sku, what = sku_in(name), rest.decode(errors="replace")
-        if what in ("on_hand", "reserved", "allocated"):
+    async for record in view.scan(UNITS):
+        sku, what = _parts(record.key.removeprefix(UNITS))
+        if what in _COUNTERS:
             setattr(of(sku), what, view.number(record))
-        elif what.startswith("adjustment/"):
+        else:
+            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved or total", what)
+    async for record in view.scan(STOCK):
+        sku, what = _parts(record.key.removeprefix(STOCK))
+        if what.startswith("adjustment/"):
             adjustment = view.decode(decode_adjustment, record)
             if adjustment is not None:
                 if adjustment.sku != sku:
                     view.findings.add(RECORD_KEY, record.key, adjustment.sku, sku)
                 of(sku).adjusted += adjustment.delta
         else:
-            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved, allocated or an adjustment", what)
+            view.findings.add(STOCK_KEY, record.key, "an adjustment", what)
     for sku in promised.skus:
         stock = of(sku)
         stock.orders_reserved, stock.orders_allocated = promised.reserved[sku], promised.allocated[sku]
         stock.shipped, stock.restocked = promised.shipped[sku], promised.restocked[sku]
+        stock.in_flight = promised.in_flight[sku]
     for stock in stocks.values():
         PRODUCT_CHECKS.run(stock, view.findings)
+
+
+def _parts(key: bytes) -> tuple[str, str]:
+    """Return the SKU at the start of a key without its prefix, and the rest."""
+    name, _, rest = key.partition(b"/")
+    return sku_in(name), rest.decode(errors="replace")

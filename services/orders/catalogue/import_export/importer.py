@@ -250,8 +250,9 @@ class Importer:
         counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
         variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
         given = replace(given, variants=tuple(variants))
-        write = await self._catalogue.prepare(given, before, self._by, stock=deltas, reason=REASON)
-        write.compare.extend(compare)
+        write = await self._catalogue.prepare(
+            given, before, self._by, stock=deltas, reason=REASON, stock_unchanged=compare
+        )
         items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
         if before is None:
             return _Written(product, write, [], items)

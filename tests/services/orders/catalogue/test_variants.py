@@ -96,7 +96,7 @@ async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Clien
         await paid.did(staff, f"{path}/shipments", {"lines": one})
         await paid.did(staff, f"{path}/shipments/1/take-back", {"restocked": one, "reason": "moved"})
         await paid.did(staff, f"{path}/shipments", {"lines": one})
-        assert (await store.range(prefix=b"orders/stock/book/")).records == ()
+        assert (await store.range(prefix=b"orders/units/book/")).records == ()
         assert (await audit(store, paid.books)).violations == []
         events = [event async for one in store.scan(prefix=EVENT_LOG.prefix) for event in EVENT_LOG.events_of(one)]
         assert {event.subject for event in events if event.type == "stock.changed"} == {"stock/cup"}
@@ -133,7 +133,7 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
         assert (await audit(store)).violations == []
 
 
-async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> None:
+async def test_the_largest_product_can_be_written(store: kvstore.Client) -> None:
     catalogue, skus = Catalogue(store), SKUS[:VARIANTS_MAX]
     with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
         await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, BY)

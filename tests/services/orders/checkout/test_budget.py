@@ -146,6 +146,26 @@ async def test_customers_who_are_paying_do_not_use_up_the_share_of_a_product(pai
     assert (await order(paid, paid.buyer, {"lamp": 5}, None)).status == 201
 
 
+async def test_cards_without_a_result_hold_a_bounded_stock(paid: PaidShop, store: kvstore.Client) -> None:
+    await paid.stop_workers()
+    await set_budget(paid, orders=2)
+    await paid.shop.stock(paid.staff, "mug", 1000, price=100)
+    waiting = []
+    for counts, refused in (((300, 300), 21), ((20, 20), 1)):  # the large orders do not keep the small ones out
+        waiting += [await (await order(paid, paid.buyer, {"mug": count}, DECLINED)).json() for count in counts]
+        await problem(await order(paid, None, {"mug": refused}, CARD), 409, "unpaid_budget")
+    assert Alarm.UNPAID_ORDERS in await recent_alerts(store)
+    assert (await order(paid, paid.buyer, {"mug": 10}, TRANSFER)).status == 201
+    assert await paid.stock_of("mug") == (350, 650, 0)
+    assert not (await audit(store)).violations
+    await set_budget(paid, orders=1)  # the transfer has used it up, so the declined orders expire
+    paid.start_workers(1)
+    for one in waiting:
+        await paid.becomes(one, state="expired")
+    for count in (20, 900):
+        await paid.becomes(await (await order(paid, paid.buyer, {"mug": count}, CARD)).json(), state="confirmed")
+
+
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
     response = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
     await problem(response, 403, "forbidden")

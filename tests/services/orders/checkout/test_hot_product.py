@@ -139,7 +139,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         await cluster.converged()
         numbers = {}
         for name in ("on_hand", "reserved"):
-            record = await store.get(f"orders/stock/{SKU}/{name}".encode())
+            record = await store.get(f"orders/units/{SKU}/{name}".encode())
             assert record is not None
             numbers[name] = int(record.value)
         assert numbers == {"on_hand": 0, "reserved": STOCK}

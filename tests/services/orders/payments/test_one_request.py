@@ -66,14 +66,52 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     await paid.stop_workers()
     paid.start_patient_worker()
     path = f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}"
-    await paid.did(paid.buyer, path, sale())  # the first one also learns that the stock is ample
-    with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
-        order = await paid.did(paid.buyer, path, sale())
-    sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
-    sizes = [(len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent]
+    skus = [f"p{number}" for number in range(23)]
+    await asyncio.gather(*(paid.shop.stock(paid.staff, sku, 10) for sku in skus))
+
+    async def sizes_of(body: dict[str, Any]) -> list[tuple[int, int, int]]:
+        await paid.did(paid.buyer, path, body)  # the first one fills the caches
+        with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
+            order = await paid.did(paid.buyer, path, body)
+        assert order["state"] == "confirmed"
+        sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
+        return [
+            (len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent
+        ]
+
+    sizes = await sizes_of(sale())
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
-    assert [size[:2] for size in sizes] == [(6, 10), (3, 9)]
+    assert [size[:2] for size in sizes] == [(6, 10), (3, 8)]
     assert sum(size[2] for size in sizes) < 5000
+    larger = await sizes_of(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
+    assert [size[:2] for size in larger] == [(6 + 22, 10 + 22), (3, 8)], "a further line is one operation"
+
+
+async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidShop) -> None:
+    async def seen(*figures: int) -> str:
+        response = await paid.shop.orders.get("/v1/products/cup/stock", headers=paid.staff.headers)
+        assert tuple((await response.json()).values()) == ("cup", *figures)
+        await is_clean(paid)
+        return response.headers["ETag"]
+
+    await paid.stop_workers()
+    tokens = ("tok_ok", "tok_declined", "tok_requires_action", "tok_ok")
+    *orders, cancelled = [await paid.did(paid.buyer, "/v1/orders", sale(token)) for token in tokens]
+    assert await paid.shop.reserved("cup") == 0
+    await seen(2, 8, 0)
+    await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    assert await paid.shop.reserved("cup") == 2
+    await seen(2, 8, 0)
+    paid.start_patient_worker()
+    assert [(await result_of(paid, order))["state"] for order in orders] == ["captured", "failed", "requires_action"]
+    await paid.becomes(cancelled, state="cancelled")
+    await seen(4, 4, 2)
+    await paid.stop_workers()
+    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    before = await seen(2, 6, 2)
+    paid.start_patient_worker()
+    await result_of(paid, order)
+    assert await seen(2, 4, 4) != before, "no counter has changed, but the figures have"
 
 
 async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:

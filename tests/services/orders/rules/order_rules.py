@@ -147,8 +147,11 @@ class OrderRules(RuleBasedStateMachine):
             kvstore.Put(b"orders/order-event/12/000001", encode(EventRecord(ORDER_ID, 1, f"order.{state}", 1))),
         ]
         for line in lines:
-            writes.append(kvstore.Put(f"orders/stock/{line.sku}/on_hand".encode(), b"%d" % (STOCK - line.quantity)))
-            writes.append(kvstore.Put(f"orders/stock/{line.sku}/{held}".encode(), b"%d" % line.quantity))
+            writes.append(kvstore.Put(f"orders/units/{line.sku}/on_hand".encode(), b"%d" % (STOCK - line.quantity)))
+            writes.append(
+                kvstore.Put(f"orders/units/{line.sku}/reserved".encode(), b"%d" % (line.quantity if total else 0))
+            )
+            writes.append(kvstore.Put(f"orders/units/{line.sku}/total".encode(), b"%d" % STOCK))
         if total:
             writes.append(jobs.put(Service.ORDERS, "expire", str(ORDER_ID), due_ms=EXPIRES_MS))
         self.shelf.write(writes)
@@ -676,8 +679,8 @@ class OrderRules(RuleBasedStateMachine):
         promised.add(case)
         stocks = []
         for line in case.order.lines:
-            numbers = [self.shelf.number(f"orders/stock/{line.sku}/{what}".encode()) for what in
-                       ("on_hand", "reserved", "allocated")]  # fmt: skip
+            numbers = [self.shelf.number(f"orders/units/{line.sku}/{what}".encode()) for what in
+                       ("on_hand", "reserved", "total")]  # fmt: skip
             stocks.append(
                 ProductStock(
                     line.sku, True, *numbers, STOCK, promised.reserved[line.sku], promised.allocated[line.sku],
@@ -731,7 +734,7 @@ class OrderRules(RuleBasedStateMachine):
             away.add(self.case())
             for line in order.lines:
                 left = STOCK - away.shipped[line.sku] + away.restocked[line.sku]
-                assert self.shelf.number(f"orders/stock/{line.sku}/on_hand".encode()) == left
+                assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == left
 
 
 # --- no order gets stuck: staff can always complete or cancel it, and complete its returns ----------------------------

@@ -42,7 +42,7 @@ def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))
     take = Draft.take_from_stock
     monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
-    with pytest.raises(AssertionError, match=r"^orders/stock/\w+/(allocated|reserved) would be -\d"):
+    with pytest.raises(AssertionError, match=r"stock_balance|^orders/units/\w+/reserved would be -\d"):
         run_rules()
 
 
@@ -191,10 +191,10 @@ def test_a_waiting_card_is_not_charged_after_the_time_to_pay(rules: OrderRules) 
 
 def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
     """Return the numbers on hand and allocated."""
-    on_hand, allocated = (
-        rules.shelf.number(f"orders/stock/{sku}/{what}".encode()) for what in ("on_hand", "allocated")
+    on_hand, reserved, total = (
+        rules.shelf.number(f"orders/units/{sku}/{what}".encode()) for what in ("on_hand", "reserved", "total")
     )
-    return on_hand, allocated
+    return on_hand, total - on_hand - reserved
 
 
 @pytest.fixture

@@ -188,12 +188,12 @@ async def test_stock_has_a_separate_etag_for_each_view(shop: Shop) -> None:
     await shop.stock(staff, "cup", 0)
     path = "/v1/products/cup/stock"
     item = await revision_of(shop, "orders/item/cup/cup")  # it says whether the stock is counted
-    assert [(await read(shop, path, who))[1] for who in (None, staff)] == [f'"{item}-0"', f'"{item}-0-0-0"']
+    assert [(await read(shop, path, who))[1] for who in (None, staff)] == [f'"{item}-0"', f'"{item}-0-0-0-0"']
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 5)
     (_, seen, _), (_, known, _) = await read(shop, path), await read(shop, path, staff)
-    on_hand = await revision_of(shop, "orders/stock/cup/on_hand")
-    assert (seen, known) == (f'"{item}-{on_hand}"', f'"{item}-{on_hand}-0-0"')
+    on_hand = await revision_of(shop, "orders/units/cup/on_hand")
+    assert (seen, known) == (f'"{item}-{on_hand}"', f'"{item}-{on_hand}-0-{on_hand}-0"')
     assert (await shop.order(ada, {"pot": 1})).status == 201
     for who, tag in ((None, seen), (ada, seen), (staff, known)):
         assert await unchanged(shop, path, who, tag)

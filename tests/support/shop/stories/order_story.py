@@ -83,8 +83,10 @@ class OrderStory(Transcript):
         self.now_ms, self.store = 100, _Store()
         order = Order(ORDER_ID, "7", 1, OrderState.PENDING_PAYMENT, "EUR", _LINES, TOTAL, 100, PAY_BY_MS, events=1)
         self.store.write(creation(order, b"London"))
-        for number in ("reserved", "on_hand"):
-            self.store.write([kvstore.Add(f"orders/stock/{one.sku}/{number}".encode(), one.quantity) for one in _LINES])
+        for name, times in (("reserved", 1), ("on_hand", 1), ("total", 2)):
+            self.store.write(
+                [kvstore.Add(f"orders/units/{one.sku}/{name}".encode(), times * one.quantity) for one in _LINES]
+            )
         if state != "placed":
             await self.do(pay, "visa", CaptureMode.MANUAL)
         if state in ("authorised", "captured"):
@@ -186,7 +188,7 @@ class OrderStory(Transcript):
                 job = decode_job((new.get(key) or old[key]).value)
                 when = "dropped" if key not in new else "once" if job.once else f"at {job.due_ms}"
                 others.append(f"job {job.kind} {job.subject} {when}")
-            elif key.startswith((b"orders/stock/", b"orders/order-address/", b"orders/order-attention/")):
+            elif key.startswith((b"orders/units/", b"orders/order-address/", b"orders/order-attention/")):
                 others.append(
                     f"{key.decode().removeprefix('orders/')}={new[key].value.decode() if key in new else None}"
                 )

@@ -92,7 +92,8 @@ async def test_the_largest_product_goes_in_and_its_stock_can_be_set_again(store:
     for count in (1, 2):
         rows = "".join(f"a,A,No.,{at},s{at},{count},{count}\n" for at in range(VARIANTS_MAX + 1))
         assert said(await imported(store, header + rows)) == {(VARIANTS_MAX + 2, "too_large")}
-        assert (await Catalogue(store).stocks(["s249"]))["s249"].on_hand == count
+        level = (await Catalogue(store).stocks(["s249"], for_staff=True))["s249"]
+        assert (level.on_hand, level.allocated) == (count, 0)
 
 
 async def test_stock_that_orders_have_changed_stays(
@@ -205,7 +206,7 @@ async def test_a_variation_for_any_size_is_never_sold_without_one(store: kvstore
         rows += [f'variable,{sku},{sku},,,,Size,"{sizes}"', f"variation,{sku}-any,{sku},{sku},9,5,Size,"]
     await imported(store, "\n".join([*rows, f"simple,,{'茶' * 60},,9,1,,"]))
     found = await products(store)
-    levels = await Catalogue(store).stocks([one.sku for one in found["hat"].variants])
+    levels = await Catalogue(store).stocks([one.sku for one in found["hat"].variants], for_staff=False)
     assert {one.item.name: one.on_hand for one in levels.values()} == {"hat (S)": 3, "hat (M)": 2}
     assert [one.is_active for one in found["ring"].variants] == [False]
     assert "茶" * 60 in found  # the SKU that is made from this name is short enough
