@@ -75,33 +75,58 @@ async def test_the_shop_of_a_release_goes_on(
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts)
             await _has_stock(paid, stock)
+            # An import has set this stock, and nothing has changed it. A later import sees that from the revisions.
+            (imported,) = (await store.range(prefix=adjustments_of("bowl"))).records
+            assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
             await paid.shop.told_orders()
             restored = await paid.get("/v1/restore", paid.staff)
             assert restored["is_open"] is (source == "backup")
             if restored["is_open"]:
                 await paid.did(paid.staff, "/v1/restore/confirm", {"noticed_at": restored["noticed_at"]})
+            await _ends_orders(paid, facts, stock)
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []
 
 
 async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, int]]:
-    """Return the figures of the stock by SKU, as 1.0.0 has stored them. They include orders in each state."""
+    """Return the figures of the stock by SKU, as 1.0.0 has stored them."""
     stock: dict[str, dict[str, int]] = {}
     async for record in store.scan(prefix=b"orders/stock/"):
         sku, name = record.key.decode().split("/")[2:4]
         if name != "adjustment":
             stock.setdefault(unquote(sku), {"on_hand": 0, "reserved": 0, "allocated": 0})[name] = int(record.value)
-    assert {decode_order(one.value).state async for one in store.scan(prefix=b"orders/order/")} == set(OrderState)
+    states = {decode_order(one.value).state async for one in store.scan(prefix=b"orders/order/")}
+    assert states == set(OrderState) - {OrderState.CANCELLING, OrderState.EXPIRED}  # `_ends_orders` makes these
     return stock
 
 
 async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
     for sku, figures in stock.items():
         assert await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) == {"sku": sku, **figures}
-    # An import has set this stock, and no order has changed it. A later import has to see that from the revisions.
-    (imported,) = (await paid.shop.store.range(prefix=adjustments_of("bowl"))).records
-    assert revision_of(await paid.shop.store.get(on_hand_key("bowl"))) == imported.mod_revision
+
+
+async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
+    """Cancel a paid order of the release, and let an unpaid one expire. Their units are on hand again."""
+    cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "placed"))
+    response = await paid.did(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    assert response["state"] == "cancelling"
+    await _has_stock(paid, stock)
+    paid.start_patient_worker()
+    await paid.becomes(expired, state="expired")
+    buyer, paid.buyer = paid.buyer, paid.staff  # who may read the order of a guest
+    await paid.becomes(cancelled, state="cancelled")
+    paid.buyer = buyer
+    await paid.stop_workers()
+    now = {sku: {"on_hand": sum(figures.values()), "reserved": 0, "allocated": 0} for sku, figures in stock.items()}
+    async for record in paid.shop.store.scan(prefix=b"orders/order/"):
+        order = decode_order(record.value)
+        for line in order.lines:
+            if line.is_counted and order.stock != "none":
+                now[line.sku]["on_hand"] -= line.held
+                now[line.sku][order.stock] += line.held
+    assert now != stock
+    await _has_stock(paid, now)
 
 
 async def _with_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:

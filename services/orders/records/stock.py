@@ -45,7 +45,7 @@ def units_in_flight(order: Order) -> dict[str, int]:
 
 async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
     """Return the units of all orders that are in flight at a revision, by SKU. It scans one short index entry for each
-    unpaid order, and the budget limits their number. Raises `KvError`."""
+    order that waits for payment. Raises `KvError`."""
     entries = [record async for record in store.scan(prefix=_UNPAID, revision=revision) if record.value]
     units: Counter[str] = Counter()
     for of_order in await readable(store, entries, _decode_units):

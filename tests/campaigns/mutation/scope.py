@@ -27,6 +27,7 @@ MODULES = (
     "services/orders/prices/calculation.py",
     "services/orders/prices/pricing.py",
     "services/orders/records/prices.py",
+    "services/orders/records/stock.py",
     "services/orders/prices/tables_and_coupons.py",
     "services/orders/payments/payment_jobs.py",
     "services/users/accounts/administration.py",
