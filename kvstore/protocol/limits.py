@@ -232,8 +232,13 @@ def _check_commands(request: RunCommands) -> None:
             raise Refused(f"a database has a number from 0 to {model.DATABASES - 1}")
 
 
+def _is_ttl(lease: int) -> bool:
+    """Return True if the `lease` of a write is a time to live, which is sent as a negative number."""
+    return model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX
+
+
 def _check_lease_of_record(lease: int, path: tuple[int, ...]) -> None:
-    if not model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX:  # otherwise it is a time to live
+    if not _is_ttl(lease):
         _check_lease(lease, 0, path)
 
 
@@ -311,7 +316,7 @@ def _is_plain(txn: Txn) -> bool:
             value = part.value
             if len(value) > model.VALUE_BYTES_MAX:
                 return False
-            if part.lease != 0 and not 0 < part.lease <= model.LEASE_ID_MAX:
+            if not (0 <= part.lease <= model.LEASE_ID_MAX or _is_ttl(part.lease)):
                 return False
         elif type(part) is Add:
             key, least, most = part.key, part.min or 0, model.INT64_MAX if part.max is None else part.max
