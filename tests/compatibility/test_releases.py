@@ -108,7 +108,7 @@ async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
 
 async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
     """Cancel a paid order of the release, and let an unpaid one expire. Their units are on hand again."""
-    cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "placed"))
+    cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
     response = await paid.did(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"
     await _has_stock(paid, stock)

@@ -26,7 +26,8 @@ from demo.sandbox.adapter import open_sandbox
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget
-from services.orders.records.products import decode_item, item_key
+from services.orders.records.products import decode_item, item_key, on_hand_key, reserved_key
+from services.orders.records.stock import read_in_flight
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
 from services.shared.emails.mailers import EmailMessage
@@ -292,13 +293,14 @@ class Shop:
         return decode_item(record.value).product_id
 
     async def on_hand(self, sku: str) -> int:
-        return await self._number(f"orders/units/{sku}/on_hand")
+        return await self._number(on_hand_key(sku))
 
     async def reserved(self, sku: str) -> int:
-        return await self._number(f"orders/units/{sku}/reserved")
+        """Return the figure that staff see, with the units in flight."""
+        return await self._number(reserved_key(sku)) + (await read_in_flight(self.store, 0))[sku]
 
-    async def _number(self, key: str) -> int:
-        record = await self.store.get(key.encode())
+    async def _number(self, key: bytes) -> int:
+        record = await self.store.get(key)
         return 0 if record is None else int(record.value)
 
 

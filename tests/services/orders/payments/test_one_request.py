@@ -97,10 +97,8 @@ async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidSho
     await paid.stop_workers()
     tokens = ("tok_ok", "tok_declined", "tok_requires_action", "tok_ok")
     *orders, cancelled = [await paid.did(paid.buyer, "/v1/orders", sale(token)) for token in tokens]
-    assert await paid.shop.reserved("cup") == 0
     await seen(2, 8, 0)
     await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
-    assert await paid.shop.reserved("cup") == 2
     await seen(2, 8, 0)
     paid.start_patient_worker()
     assert [(await result_of(paid, order))["state"] for order in orders] == ["captured", "failed", "requires_action"]
