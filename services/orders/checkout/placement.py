@@ -31,6 +31,7 @@ customer gets `insufficient_stock`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, ClassVar, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -174,6 +175,10 @@ class RequestedLines(Struct, frozen=True):
         return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
 
 
+class _OverEstimate(Exception):
+    """The order exceeds the estimate of its limit. Nothing is stored, and it is tried again with the exact limit."""
+
+
 class OrderPlacement:
     """Places orders. One per process."""
 
@@ -212,13 +217,18 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`, `unpaid_budget`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
+        return await self._budget.with_alert(self._place(command, buyer, given, caller))
+
+    async def _place(
+        self, command: IdempotentRequest, buyer: Shopper, given: OrderInput, caller: Caller | None
+    ) -> Response:
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         personal = _personal_part(given)
         is_proved = not self._has_emails or is_own_mailbox(caller, personal)
-        is_first, user_id = True, buyer.user_id
+        is_first, may_estimate, user_id = True, True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
@@ -255,14 +265,20 @@ class OrderPlacement:
                 unchanged += map(kvstore.absent, blocks)
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
                 unchanged.append(await self._customer_limits.check(order, limited))
-            limits = await self._budget.limits(order, order.reservation) if order.reservation else {}
+            if is_estimate := may_estimate and order.reservation is Reservation.PAYING:
+                limits = await self._budget.estimated_limits(order)
+            else:
+                limits = await self._budget.limits(order, order.reservation) if order.reservation else {}
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
             created = creation(order, ship_to, payment)
-            return self._attempt(created, requested, products, order, unchanged, terms, limits)
+            return self._attempt(created, requested, products, order, unchanged, terms, limits, is_estimate)
 
-        return await self._budget.with_alert(command.run(self._store, prepare, self._first_response))
+        with suppress(_OverEstimate):
+            return await command.run(self._store, prepare, self._first_response)
+        may_estimate = False
+        return await command.run(self._store, prepare, self._first_response)
 
     async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
         """Return the original response body of a placed order, for a retry."""
@@ -410,6 +426,7 @@ class OrderPlacement:
         unchanged: Sequence[kvstore.Compare],
         terms: Terms,
         limits: Mapping[bytes, int],
+        is_estimate: bool,
     ) -> Attempt:
         """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
         the cart have changed, if another order has the same id, or if the account is erased."""
@@ -436,6 +453,8 @@ class OrderPlacement:
             if refusal.code != "out_of_range":
                 raise refusal
             if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
+                if is_estimate:
+                    raise _OverEstimate
                 return over_budget()
             counted = [line for line in order.lines if line.is_counted]
             if (position := refusal.operation[0]) >= len(counted):

@@ -57,8 +57,8 @@ _MINUTES_PERCENT: Final = 50
 _PAGE: Final = 500  # items. Their two numbers fit into one transaction
 # The sum of the stock is used this long for each item. Reading it takes under a hundredth of that time.
 _SUM_LASTS_S: Final = 0.005
-# Sales use the settings this long, so they need no read. An admin can wait that long for a change to take effect.
-_SETTINGS_LAST_S: Final = 10.0
+# Sales use an estimate this long, so they need no read. An admin can wait that long for a lower limit to take effect.
+_ESTIMATE_LASTS_S: Final = 10.0
 _decode_number: Final = msgspec.json.Decoder(int).decode
 
 T = TypeVar("T")
@@ -78,20 +78,22 @@ class UnpaidBudget:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._orders = OrderStore(store)
-        self._settings = Budget()
-        self._settings_until_s = 0.0
+        self._estimate = Budget(), 0  # the settings, and units that the shop has at least
+        self._estimate_until_s = 0.0
+        self._estimating = asyncio.Lock()
         self._stock = 0
         self._stock_until_s = 0.0
         self._summing = asyncio.Lock()
 
     async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
         """Return the limits that must hold after an order gets this reservation, by key. Raises `KvError`."""
-        if reservation is Reservation.PAYING:
-            return await self._limit_of_paying(order.units)
         skus, own = [line.sku for line in order.lines if line.is_counted], units_in_flight(order)
         settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
         budget = budget_in(settings)
         stocks = [stock + own.get(sku, 0) for sku, stock in zip(skus, _stocks(numbers), strict=True)]
+        if reservation is Reservation.PAYING:
+            self._estimate = budget, await self._stock_of_shop() if order.units > SMALL_UNITS else self._estimate[1]
+            return _limit_of_paying(order.units, *self._estimate)
         if reservation is Reservation.LARGE:
             return await self._limit_of_large(sum(stocks)) if budget.stock_percent < 100 else {}
         limits = {ORDERS_KEY: budget.orders}
@@ -112,16 +114,17 @@ class UnpaidBudget:
             limits[units_key(reservation)] = of_shop
         return limits
 
-    async def _limit_of_paying(self, units: int) -> dict[bytes, int]:
-        """Return the limit for an order with an immediate payment. It seldom reads from the store."""
-        if (now_s := time.monotonic()) >= self._settings_until_s:
-            self._settings = budget_in(await self._store.get(BUDGET_KEY))
-            self._settings_until_s = now_s + _SETTINGS_LAST_S
-        if not units or self._settings.stock_percent == 100:
-            return {}
-        if units <= SMALL_UNITS:
-            return {paying_key(units): self._settings.orders * SMALL_UNITS}
-        return {paying_key(units): await self._stock_of_shop() // 2 + units}
+    async def estimated_limits(self, order: Order) -> dict[bytes, int]:
+        """Return the `limits` of an order that is `paying`, usually without a read. They may be too low, because the
+        stock of one order's products stands for that of the shop. Raises `KvError`."""
+        if time.monotonic() >= self._estimate_until_s:
+            async with self._estimating:
+                if time.monotonic() >= self._estimate_until_s:
+                    skus = [line.sku for line in order.lines if line.is_counted]
+                    settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
+                    self._estimate = budget_in(settings), sum(await readable(self._store, numbers, _decode_number))
+                    self._estimate_until_s = time.monotonic() + _ESTIMATE_LASTS_S
+        return _limit_of_paying(order.units, *self._estimate)
 
     async def _limit_of_large(self, own_stock: int) -> dict[bytes, int]:
         """An attacker can leave a payment page open. But these orders have a count of their own, so that other unpaid
@@ -181,6 +184,12 @@ class UnpaidBudget:
                     units += sum(await readable(self._store, numbers, _decode_number))
                 self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
         return self._stock
+
+
+def _limit_of_paying(units: int, budget: Budget, stock_of_shop: int) -> dict[bytes, int]:
+    if not units or budget.stock_percent == 100:
+        return {}
+    return {paying_key(units): stock_of_shop // 2 + units if units > SMALL_UNITS else budget.orders * SMALL_UNITS}
 
 
 def _percent(budget: Budget, reservation: Reservation) -> int:

@@ -166,6 +166,14 @@ async def test_cards_without_a_result_hold_a_bounded_stock(paid: PaidShop, store
         await paid.becomes(await (await order(paid, paid.buyer, {"mug": count}, CARD)).json(), state="confirmed")
 
 
+async def test_large_orders_by_card_may_hold_more_than_half_of_their_own_products(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    await paid.shop.stock(paid.staff, "sticker", 1000, price=1)
+    await paid.shop.stock(paid.staff, "lamp", 90, price=100)
+    for _ in range(3):
+        assert (await order(paid, paid.buyer, {"lamp": 30}, CARD)).status == 201
+
+
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
     response = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
     await problem(response, 403, "forbidden")
