@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 import pyotp
@@ -21,6 +22,12 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
+from services.contracts.catalogue.products import escaped
+from services.contracts.states import OrderState
+from services.orders.migrations import MIGRATIONS
+from services.orders.records.orders import decode_order
+from services.orders.records.products import adjustments_of, on_hand_key
+from services.shared.store.records import revision_of
 from tests.compatibility.archive import RELEASES, Facts, unpack
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.imports import ROOT
@@ -60,19 +67,66 @@ async def test_the_shop_of_a_release_goes_on(
         assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
         with OwnGateway(store, Random(1)).connected() as redis:
             assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
+        stock = await _stock_of_first_release(store)
+        await MIGRATIONS.run(store)
         assert (await audit(store)).violations == []
         assert await _with_unknown_fields(store) == {}
         await compare_erased(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts)
+            await _has_stock(paid, stock)
+            # An import has set this stock, and nothing has changed it. A later import sees that from the revisions.
+            (imported,) = (await store.range(prefix=adjustments_of("bowl"))).records
+            assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
             await paid.shop.told_orders()
             restored = await paid.get("/v1/restore", paid.staff)
             assert restored["is_open"] is (source == "backup")
             if restored["is_open"]:
                 await paid.did(paid.staff, "/v1/restore/confirm", {"noticed_at": restored["noticed_at"]})
+            await _ends_orders(paid, facts, stock)
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []
+
+
+async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, int]]:
+    """Return the figures of the stock by SKU, as 1.0.0 has stored them."""
+    stock: dict[str, dict[str, int]] = {}
+    async for record in store.scan(prefix=b"orders/stock/"):
+        sku, name = record.key.decode().split("/")[2:4]
+        if name != "adjustment":
+            stock.setdefault(unquote(sku), {"on_hand": 0, "reserved": 0, "allocated": 0})[name] = int(record.value)
+    states = {decode_order(one.value).state async for one in store.scan(prefix=b"orders/order/")}
+    assert states == set(OrderState) - {OrderState.CANCELLING, OrderState.EXPIRED}  # `_ends_orders` makes these
+    return stock
+
+
+async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
+    for sku, figures in stock.items():
+        assert await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) == {"sku": sku, **figures}
+
+
+async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
+    """Cancel a paid order of the release, and let an unpaid one expire. Their units are on hand again."""
+    cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
+    response = await paid.did(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    assert response["state"] == "cancelling"
+    await _has_stock(paid, stock)
+    paid.start_patient_worker()
+    await paid.becomes(expired, state="expired")
+    buyer, paid.buyer = paid.buyer, paid.staff  # who may read the order of a guest
+    await paid.becomes(cancelled, state="cancelled")
+    paid.buyer = buyer
+    await paid.stop_workers()
+    now = {sku: {"on_hand": sum(figures.values()), "reserved": 0, "allocated": 0} for sku, figures in stock.items()}
+    async for record in paid.shop.store.scan(prefix=b"orders/order/"):
+        order = decode_order(record.value)
+        for line in order.lines:
+            if line.is_counted and order.stock != "none":
+                now[line.sku]["on_hand"] -= line.held
+                now[line.sku][order.stock] += line.held
+    assert now != stock
+    await _has_stock(paid, now)
 
 
 async def _with_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:

@@ -11,11 +11,10 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - the cart is unchanged, if the order is placed from one.
 
 It writes
-- the stock of each product: `Add(on_hand, -quantity, min=0)` and `Add(reserved, +quantity)`. The quantities of one
-  product are summed first. If there is too little stock, the store refuses the whole transaction. Products without
-  stock tracking are skipped;
-- the counters of unpaid orders, unless the order is paid immediately. The store refuses the transaction if they exceed
-  their limits (`unpaid_budget.py`);
+- the stock of each product: `Add(on_hand, -quantity, min=0)`. The quantities of one product are summed first. If there
+  is too little stock, the store refuses the whole transaction. Products without stock tracking are skipped;
+- `Add(reserved, +quantity)` for each product, unless the order is paid immediately (`records/stock.py`);
+- the counters of unpaid orders. The store refuses the transaction if they exceed their limits (`unpaid_budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
   includes a payment, the payment and its job replace the expiry job;
@@ -32,6 +31,7 @@ customer gets `insufficient_stock`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, ClassVar, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -76,7 +76,7 @@ from services.orders.records.orders import (
     order_key,
 )
 from services.orders.records.prices import take_coupon
-from services.orders.records.products import Currency, Item, allocated_key
+from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.unpaid_counts import bounded, over_budget
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
@@ -175,6 +175,10 @@ class RequestedLines(Struct, frozen=True):
         return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
 
 
+class _OverEstimate(Exception):
+    """The order exceeds the estimate of its limit. Nothing is stored, and it is tried again with the exact limit."""
+
+
 class OrderPlacement:
     """Places orders. One per process."""
 
@@ -213,13 +217,18 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`, `unpaid_budget`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
+        return await self._budget.with_alert(self._place(command, buyer, given, caller))
+
+    async def _place(
+        self, command: IdempotentRequest, buyer: Shopper, given: OrderInput, caller: Caller | None
+    ) -> Response:
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         personal = _personal_part(given)
         is_proved = not self._has_emails or is_own_mailbox(caller, personal)
-        is_first, user_id = True, buyer.user_id
+        is_first, may_estimate, user_id = True, True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
@@ -256,16 +265,20 @@ class OrderPlacement:
                 unchanged += map(kvstore.absent, blocks)
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
                 unchanged.append(await self._customer_limits.check(order, limited))
-            limits: dict[bytes, int] = {}
-            if order.reservation is not None and order.reservation is not Reservation.PAYING:
-                limits = await self._budget.limits(order, order.reservation)
+            if is_estimate := may_estimate and order.reservation is Reservation.PAYING:
+                limits = await self._budget.estimated_limits(order)
+            else:
+                limits = await self._budget.limits(order, order.reservation) if order.reservation else {}
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
             created = creation(order, ship_to, payment)
-            return self._attempt(created, requested, products, order, unchanged, terms, limits)
+            return self._attempt(created, requested, products, order, unchanged, terms, limits, is_estimate)
 
-        return await self._budget.with_alert(command.run(self._store, prepare, self._first_response))
+        with suppress(_OverEstimate):
+            return await command.run(self._store, prepare, self._first_response)
+        may_estimate = False
+        return await command.run(self._store, prepare, self._first_response)
 
     async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
         """Return the original response body of a placed order, for a retry."""
@@ -413,22 +426,22 @@ class OrderPlacement:
         unchanged: Sequence[kvstore.Compare],
         terms: Terms,
         limits: Mapping[bytes, int],
+        is_estimate: bool,
     ) -> Attempt:
         """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
         the cart have changed, if another order has the same id, or if the account is erased."""
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
-        success: list[kvstore.Operation] = []
-        for stored, line in zip(products, order.lines, strict=True):
-            compare.append(stored.unchanged)
-            if line.is_counted:
-                held_key = stored.reserved_key if order.total else allocated_key(line.sku)
-                success += (
-                    kvstore.Add(stored.on_hand_key, -line.quantity, min=0),
-                    kvstore.Add(held_key, line.quantity),
-                )
+        compare += [stored.unchanged for stored in products]
+        success: list[kvstore.Operation] = [
+            kvstore.Add(stored.on_hand_key, -line.quantity, 0)
+            for stored, line in zip(products, order.lines, strict=True)
+            if line.is_counted
+        ]
         if terms.offer is not None:
             success += take_coupon(order, terms.offer.coupon.limit)
+        if order.reservation not in (None, Reservation.PAYING):
+            success += [kvstore.Add(reserved_key(line.sku), line.quantity) for line in order.lines if line.is_counted]
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
@@ -440,11 +453,12 @@ class OrderPlacement:
             if refusal.code != "out_of_range":
                 raise refusal
             if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
+                if is_estimate:
+                    raise _OverEstimate
                 return over_budget()
             counted = [line for line in order.lines if line.is_counted]
-            position, is_second = divmod(refusal.operation[0], 2)
-            if position == len(counted):
-                return used_up(by_customer=bool(is_second))
+            if (position := refusal.operation[0]) >= len(counted):
+                return used_up(by_customer=position > len(counted))
             return _insufficient(counted[position], requested)
 
         body = placed_body(order, order.expires_ms)
