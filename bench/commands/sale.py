@@ -72,8 +72,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
     """Return what the options ask to measure. The others are compared with the first. Raises BenchError."""
-    if options.retention > options.window or (options.retention and sales):
-        raise BenchError("the steady state needs a --window of at least one --retention, and cannot be a replay")
+    # The deletions may be half a retention behind at the end. That must be a small part of the window.
+    if 3 * options.retention > options.window or (options.retention and sales):
+        raise BenchError("the steady state needs a --window of at least 3 times --retention, and cannot be a replay")
     if options.peers and not options.bare:
         raise BenchError("a peer has no tax, invoices or emails, so it would do less than our shop: add --bare")
     plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)

@@ -2,6 +2,7 @@
 
 No work can hide in a backlog. A buyer waits until the order is paid. All buyers wait while the provider's webhooks pile
 up. And the CPU time counts from the idle shop before the first sale to the idle shop after the last webhook.
+Only in the steady state is it that of the window, because the sales of the warm-up pay for no deletions.
 """
 
 from __future__ import annotations
@@ -191,7 +192,7 @@ class _Load:
             before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
-                window = None if self._run.sales else await self._window()
+                window = None if self._run.sales else await self._window(cpu_seconds)
                 await self._until(
                     lambda: all(one.done() for one in self._buying) and not (self._webhooks.waiting or self._backlog)
                 )
@@ -210,7 +211,8 @@ class _Load:
             f"retried: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
             f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
         )
-        counted, seconds = window or (sales, whole_s)
+        counted, seconds, in_window = window or (sales, whole_s, used)
+        costs, payers = (in_window, counted) if self._run.retention_s else (used, sales)
         latencies_s = sorted(self._buyers.latencies_s[-counted:])
         return Measurement(
             system="",
@@ -221,7 +223,7 @@ class _Load:
             per_second=counted / seconds,
             p50_ms=percentile(latencies_s, 0.5) * 1000,
             p99_ms=percentile(latencies_s, 0.99) * 1000,
-            cpu_us_per_op={role: spent * 1e6 / sales for role, spent in used.items()},
+            cpu_us_per_op={role: spent * 1e6 / payers for role, spent in costs.items()},
             others_cores=max(0.0, busy - sum(used.values())) / whole_s,
         ), sales
 
@@ -231,16 +233,17 @@ class _Load:
         except Exception as error:  # `_until` raises the first one
             self._failures.append(error)
 
-    async def _window(self) -> tuple[int, float]:
-        """Warm up, and return the sales of the window and its seconds. Then let the buyers finish."""
+    async def _window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
+        """Warm up, and return the sales of the window, its seconds and its CPU seconds. Then let the buyers finish."""
         run, buyers = self._run, self._buyers
         # All buyers begin at once. After two sales each, they are spread over the steps of a sale.
         warm_s = time.monotonic() + run.warmup_s
         await self._until(lambda: time.monotonic() >= warm_s and buyers.paid >= 2 * run.buyers)
-        before, begun_s = buyers.paid, time.monotonic()
+        cpu_before, before, begun_s = cpu_seconds(), buyers.paid, time.monotonic()
         await self._until(lambda: time.monotonic() >= begun_s + run.window_s and buyers.paid > before)
         buyers.finish()
-        return buyers.paid - before, time.monotonic() - begun_s
+        seconds = time.monotonic() - begun_s
+        return buyers.paid - before, seconds, {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Watch the buyers and the webhooks until a condition holds. Raises BenchError."""

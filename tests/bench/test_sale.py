@@ -121,6 +121,13 @@ def test_a_sale_has_tax_and_documents_unless_it_is_bare_and_only_a_bare_one_has_
         shops("--peers fastapi")
 
 
+def test_the_window_of_the_steady_state_is_long_beside_the_deletions_that_may_be_left() -> None:
+    (steady,) = variants("--retention 20 --window 60")
+    assert steady.run.warmup_s > steady.run.retention_s == 20
+    with pytest.raises(BenchError, match="3 times"):
+        variants("--retention 20 --window 59")
+
+
 def test_a_ratio_compares_with_the_first_shop_of_the_same_round() -> None:
     rates = [("new", 100), ("aged", 90), ("aged", 100), ("new", 200), ("new", 400), ("aged", 320)]
     measured = [
