@@ -41,7 +41,7 @@ main.command_class = Command
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The limit with which the order service runs. 0: no limit.",
+    help="The limit of the order service. If that has over three processes, multiply it by their number. 0: no limit.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks, and run none.")

@@ -12,8 +12,8 @@ from services.admin.audit.view import View
 from services.contracts.orders import is_guest
 from services.orders.records.unpaid_counts import COUNTS, counts_of
 
-# The limit allows a burst and the hour after it, and cards that pay can double both. The rest is for cards that reach
-# several processes at once.
+# The limit allows a burst and the hour after it, and cards that pay can double both. Each further process of the order
+# service may take one more burst before its first card is declined, so this is enough for three processes.
 _TIMES_THE_LIMIT: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",

@@ -64,3 +64,18 @@ def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
         _ends(declines, result)
         tested += result is FAILED
     assert tested == 20
+
+
+def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> None:
+    processes = [Declines(10, lambda: 0.0) for _ in range(4)]
+    for declines in processes:
+        for number in range(10):
+            assert not declines.wait_s(7, 0)
+            declines.open(b"%d" % number, 7, 0)
+        assert declines.wait_s(7, 0)
+    for declines in processes:
+        for revision in range(1, 41):
+            declines.declined(ENTRY, revision)
+        for key in declines.open_payments(7, 0):
+            declines.learn(key, FAILED, 40)
+        assert declines.wait_s(7, 0) == 3 * 3600 + 360
