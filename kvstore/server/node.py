@@ -468,7 +468,8 @@ class ServerNode:
         if self._intents.granted:
             if type(mutation) is model.RunCommands and mutation.defers:
                 if (deferred := self._intents.defer(mutation, actor)) is not mutation:
-                    frame, mutation = _with_request(frame, deferred)
+                    with suppress(Refused):  # if the markers make it too large, it ignores the intents
+                        frame, mutation = _with_request(frame, deferred)
             elif self._intents.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
                 return
         self._submit(frame, mutation, reply, actor)

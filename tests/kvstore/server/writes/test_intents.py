@@ -11,8 +11,10 @@ import pytest
 
 from kvstore import Add, Client, Conflict, Delete, Transaction
 from kvstore.client.transactions.intents import HOLD_S_MIN, WriteIntent, _send
+from kvstore.protocol.codec import encode_request
 from kvstore.protocol.intents import IntentBegin, IntentEnd
-from kvstore.protocol.model import Block, RunCommands
+from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
+from kvstore.redis.protocol.block_replies import DEFERRED
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 
 A, B = b"bank/a", b"bank/b"
@@ -212,5 +214,24 @@ def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_int
         assert (await second.read(request(b"GET", b"n"), 5)).answers == (b"$1\r\n1\r\n",)
         second.end()
         await commit
+
+    cluster.do(use(cluster.client(*NAMES)))
+
+
+@pytest.mark.parametrize(("room_bytes", "answer"), [(100, DEFERRED + b"redis/0/n"), (0, b":1\r\n")])
+def test_a_request_without_room_for_its_markers_ignores_the_intent(
+    cluster: Cluster, room_bytes: int, answer: bytes
+) -> None:
+    def request(padding_bytes: int) -> RunCommands:
+        commands = [(b"INCR", b"n"), (b"SET", b"a", bytes(800_000)), (b"SET", b"b", bytes(padding_bytes))]
+        return RunCommands(b"redis/", tuple(Block(0, 2, (command,)) for command in commands), defers=True)
+
+    async def use(kv: Client) -> None:
+        largest = request(100_000 + REQUEST_BYTES_MAX - room_bytes - len(encode_request(request(100_000))))
+        intent = WriteIntent(kv, Random(1))
+        await intent.take([b"redis/0/n"], 5, 0)
+        assert (await kv.run_commands(largest, writes=True)).answers == (answer, b"+OK\r\n", b"+OK\r\n")
+        assert any(node._intents.granted for node in cluster.nodes.values()), "the connection was closed"
+        intent.end()
 
     cluster.do(use(cluster.client(*NAMES)))
