@@ -53,6 +53,8 @@ _KEPT_BYTES_PER_US = 128
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the names in `[start, end)` with their values, in order."""
+# A program may write any records. The time to copy a longer start would not be counted.
+_Name = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 
 
 class Node(Struct, array_like=True, gc=False):
@@ -62,10 +64,10 @@ class Node(Struct, array_like=True, gc=False):
     they are stored. Call `Counts._expand` before you change them.
     """
 
-    starts: Annotated[list[bytes], Meta(max_length=CHILDREN_MAX)]
+    starts: Annotated[list[_Name], Meta(max_length=CHILDREN_MAX)]
     counts: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
     children: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
-    common: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
+    common: _Name = b""
 
     def start(self, at: int) -> bytes:
         return self.common + self.starts[at] if at else self.starts[0]

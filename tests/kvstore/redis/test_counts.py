@@ -8,9 +8,12 @@ from random import Random
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
 
 from kvstore.protocol import model as limits
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.storage import counts, elements, table
 from kvstore.redis.storage.database import COUNTED, GARBAGE, decode_record
@@ -216,3 +219,14 @@ def test_a_long_list_gets_its_whole_index_with_its_first_gap() -> None:
     assert top_of(store) is None
     store.run(words("LREM", "z", 1, 5))
     assert work_us(store, words("LINDEX", "z", 5_000)) < 700
+
+
+def test_a_node_with_a_start_that_is_longer_than_any_name_is_damaged() -> None:
+    node, key = Node(), ROOT + b"0/z"
+    node.run(block("ZADD z " + " ".join(f"{number} m{number}" for number in range(300))))
+    stored = decode_record(node.read(limits.Range(key)).records[0].value)
+    assert isinstance(stored.body, Large)
+    assert stored.body.counts is not None
+    stored.body.counts.root.starts[-1] = bytes(KEY_BYTES_MAX + 1)
+    node.do(limits.Put(key, msgspec.msgpack.encode(stored)))
+    assert DAMAGED.encode() in node.run(block("ZRANK z m0"))[0]
