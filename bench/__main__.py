@@ -43,7 +43,7 @@ def main() -> int:
     visit.add_arguments(commands.add_parser("visit", help="visits a second through the pages, and what one costs"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, alternately"))
     tail.add_arguments(commands.add_parser("tail", help="tail latency during a backup, a join and compactions"))
-    summary.add_arguments(commands.add_parser("report", help="core, http, sale and tail in one report, with plots"))
+    summary.add_arguments(commands.add_parser("report", help="the store, visits and sales in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
     if options.command == "micro":

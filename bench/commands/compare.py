@@ -67,6 +67,7 @@ _Measure = Callable[[Path], Measurement]
 class Comparison(Struct, frozen=True, kw_only=True):
     machine: Machine
     command: str
+    switched_on: str = ""  # what our first shop does, for the row of the README's table
     measurements: list[Measurement]
 
 

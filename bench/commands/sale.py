@@ -113,7 +113,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
         scratch = Path(name).resolve()
         scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
         result = compare.Comparison(
-            machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
+            machine=machine.describe(scratch),
+            command=report.command_line(sys.argv[1:]),
+            switched_on=_switched_on(chosen[0].run, demand),
+            measurements=[],
         )
         aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales"
         if options.aged and not aged.exists():
@@ -153,6 +156,12 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
             if rounds is not first and all(one.get(figure) for one in first):
                 ratio = compare.spread([value / one[figure] for value, one in zip(values, first, strict=True)])
             yield shop, figure, compare.spread(values), ratio
+
+
+def _switched_on(run: Run, demand: orders.Demand) -> str:
+    lines = f"{len(demand.orders):,} real orders" if demand.is_real else "one line"
+    prices = "tax, shipping and a coupon" if run.is_priced else "no tax"
+    return f"{lines}; card; {prices}; {'invoice and emails' if run.has_documents else 'no invoice or emails'}"
 
 
 def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]) -> None:

@@ -1,4 +1,4 @@
-"""`python -m bench report`: runs `core`, `http`, `sale`, the open loop and `tail`, and makes one page with plots.
+"""`python -m bench report`: runs `core`, `visit`, `sale`, `http`, the open loop and `tail`, and makes a page with plots.
 
 Each part writes its figures into a JSON file. The page, the plots and the tables of the docs are made from these alone.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench.commands import core, http, report, sale, tables, tail
+from bench.commands import core, http, report, sale, tables, tail, visit
 from bench.commands.tables import Summary
 from bench.common import markdown
 from bench.common.arguments import absolute, between, some_of
@@ -25,15 +25,16 @@ _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Measure the store, the services, paid sales and other systems (the peers), and then tail "
+        "Measure the store, visits, paid sales, the services and other systems (the peers), and then tail "
         "latency. Write one report with plots. It takes long, and needs `make bench-deps`."
     )
-    add, peers = parser.add_argument, _STORES + _SERVICES
+    add, peers = parser.add_argument, (*_STORES, *_SERVICES, "oscar")
     add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
     add("--peers", type=some_of(peers), default=",".join(peers), help="some of %(default)s; or none")
     add("--rounds", type=between(1, 100), help="how often each system is measured (default: 3; quick: 1)")
     add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
     add("--seconds", type=between(1, 7200), help="length of the tail's steady phase (default: 120; quick: 20)")
+    add("--replay", type=Path, metavar="FILE", help="also place the real orders of this file, with tax and documents")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="DIRECTORY", help="do not measure; draw the report from these JSON files")
@@ -59,7 +60,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 def _measure(options: argparse.Namespace, console: Console) -> None:
     """Write the results after each part. So a late failure does not lose the earlier parts."""
-    files = {name: options.out / f"{name}.json" for name in ("core", "http", "sale", "load", "tail")}
+    files = {name: options.out / f"{name}.json" for name in ("core", *tables.SHOPS, "http", "load", "tail")}
     for file in files.values():
         file.unlink(missing_ok=True)  # otherwise a failure would leave the parts of two runs
     window_s = options.window or (2 if options.quick else 10)
@@ -81,13 +82,21 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
         scratch=options.scratch,
     )
     write_json(files["core"], core.run(stores, console), console)
+    rounds, floor = f"--rounds={stores.rounds}", "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
+    shops = {
+        "visit": (visit, [rounds, f"--peers={'oscar' if 'oscar' in options.peers else 'none'}"]),
+        "sale-whole": (sale, [rounds]),
+        "sale-bare": (sale, [rounds, "--bare", f"--peers={floor}"]),
+    }
+    if options.replay:
+        shops["sale-real"] = (sale, [f"--replay={options.replay}"])
+    for name, (command, arguments) in shops.items():
+        parser = argparse.ArgumentParser()
+        command.add_arguments(parser)
+        chosen = parser.parse_args(arguments)
+        vars(chosen).update(window=window_s, scratch=options.scratch, json=files[name])
+        command.run(chosen, console)
     write_json(files["http"], http.run(services, console), console)
-    parser = argparse.ArgumentParser()
-    sale.add_arguments(parser)
-    peers = "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
-    sales = parser.parse_args(["--bare", "--peers", peers])  # the README's table sets these sales beside the peers'
-    vars(sales).update(rounds=stores.rounds, window=window_s, scratch=options.scratch, json=files["sale"])
-    sale.run(sales, console)
     write_json(files["load"], tail.over_load(writes, window_s, console), console)
     write_json(files["tail"], tail.measure(writes, console), console)
 

@@ -17,7 +17,6 @@ from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import BenchError, Measurement, Report, median_p50_ms, median_per_second, merge_rounds, pick
 from bench.peers import etcd, postgres
-from bench.peers.web import fastapi, flask
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
 from bench.store.paced import Latencies
@@ -35,11 +34,11 @@ _COLUMNS = {
 
 
 class Summary(Struct, kw_only=True):
-    """The results of all parts that have run. The first of `sales` has the plain shop and its peers."""
+    """The results of all parts that have run. `shops` has each run of visits or sales, by the name of its file."""
 
     store: Report
     services: Report | None = None
-    sales: list[Comparison] = []
+    shops: dict[str, Comparison] = {}
     over_load: list[Latencies] = []
     long_run: tail.Tail | None = None
 
@@ -47,33 +46,41 @@ class Summary(Struct, kw_only=True):
     def measurements(self) -> tuple[Measurement, ...]:
         return self.store.measurements + (self.services.measurements if self.services else ())
 
+    @property
+    def sales(self) -> list[Comparison]:
+        return [run for name, run in self.shops.items() if name.startswith("sale")]
+
 
 class _Row(Struct, frozen=True):
-    """A row of the README's table. Of several `peers`, and of their `variants` of the workload, the best one counts."""
+    """A row of the README's table, or only of the table of costs. Of several `peers`, and of their `variants` of the
+    workload, the best one counts."""
 
     name: str
     workload: str
     connections: int
     peers: tuple[str, ...] = ()
     variants: tuple[str, ...] = ()
-    pipeline: int = 1
     is_latency: bool = False
 
 
-_ROWS = (
-    _Row("unpaid order of one hot product", Workload.ORDERS, http.CONNECTIONS, (fastapi.SYSTEM,)),
-    _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS, tuple(map(flask.system_name, flask.WORKER_CLASSES))),
+# The README's table begins with the runs in these files, and goes on with the rows of the store.
+SHOPS = {"visit": "visits", "sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales"}
+_STORE_ROWS = (
     _Row("transaction on one hot product, 64 connections", "order-hot", 64, (postgres.SYSTEM,), postgres.ALL_ROWS),
     _Row("transaction on 1,000 products, 64 connections", "order-1000", 64, (postgres.SYSTEM,)),
     _Row("linearizable get, 64 connections", "get", 64, (etcd.SYSTEM,)),
     _Row("put, 256 connections", "put", 256, (etcd.SYSTEM,)),
-    _Row("put, 64 connections of 16 in flight", "put", 64, (etcd.SYSTEM,), pipeline=16),
     _Row("put, 1 connection, p50", "put", 1, (etcd.SYSTEM,), is_latency=True),
+)
+_COST_ROWS = (
+    _Row("unpaid order of one hot product", Workload.ORDERS, http.CONNECTIONS),
+    _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS),
+    *_STORE_ROWS,
 )
 
 
 def read(directory: Path) -> Summary:
-    """Read `core.json`, and those of `http.json`, `sale*.json`, `load.json` and `tail.json` that exist.
+    """Read `core.json`, and those of `visit.json`, `sale*.json`, `http.json`, `load.json` and `tail.json` that exist.
 
     Each has the format of its command's `--json`. Raises BenchError.
     """
@@ -87,10 +94,15 @@ def read(directory: Path) -> Summary:
     def optional(name: str, kind: type[_T]) -> _T | None:
         return part(directory / name, kind) if (directory / name).exists() else None
 
+    shops = {
+        file.stem: part(file, Comparison)
+        for pattern in ("visit", "sale*")
+        for file in directory.glob(f"{pattern}.json")
+    }
     return Summary(
         store=part(directory / "core.json", Report),
         services=optional("http.json", Report),
-        sales=[part(file, Comparison) for file in sorted(directory.glob("sale*.json"), key=lambda file: file.stem)],
+        shops={name: shops[name] for name in (*SHOPS, *sorted(shops)) if name in shops},
         over_load=optional("load.json", list[Latencies]) or [],
         long_run=optional("tail.json", tail.Tail),
     )
@@ -102,9 +114,9 @@ def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
     yield "docs/store/performance.md", "costs", _costs(summary)
     if summary.sales:
         yield "docs/store/performance.md", "sales", sales(summary.sales)
-        first = summary.sales[0]
-        origin = _wrapped(f"From `{first.command}`, on {report.machine_line(first.machine)}.")
-        yield "docs/operate/scale.md", "cores", f"{origin}\n\n{cores.describe(_plain_sales(summary))}"
+    if bare := summary.shops.get("sale-bare"):
+        origin = _wrapped(f"From `{bare.command}`, on {report.machine_line(bare.machine)}.")
+        yield "docs/operate/scale.md", "cores", f"{origin}\n\n{cores.describe(_first_shop(bare))}"
     if summary.long_run is not None:
         load = _wrapped(tail.load_line(summary.long_run))
         yield "docs/store/performance.md", "tail", f"{load}\n\n{tail.verdicts(summary.long_run)}"
@@ -122,27 +134,16 @@ def with_table(page: str, name: str, table: str) -> str:
 
 def overview(summary: Summary) -> str:
     """Return the main figures in Markdown, with the machine that they come from."""
-    of_sales = summary.sales[0].measurements if summary.sales else []
+    runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
+    points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
     origin = (
         f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
-        f"Three nodes, fsync on. {report.noise(merge_rounds([*summary.measurements, *of_sales]))}"
+        f"Three nodes, fsync on. {report.noise([one for some in points for one in merge_rounds(some)])}"
     )
-    rows = []
-    if ours := median_per_second(_plain_sales(summary)):
-        peers = [(rate, name) for name in _peers_of(of_sales) if (rate := median_per_second(_of(of_sales, name)))]
-        name = "**paid sales**"
-        rows += [_cells(name, ours, peer, False) for peer in peers] or [_cells(name, ours, None, False)]
-    for row in _ROWS:
+    rows = [row for title, run in runs.items() for row in _shop_rows(title, run)]
+    for row in _STORE_ROWS:
         if best := _best(summary, row, _OURS):
-            rows.append(_cells(row.name, best[0], _best(summary, row, row.peers), row.is_latency))
-    if (run := summary.long_run) is not None:
-        for phase, name, system in (
-            (tail.STEADY, f"p99.9 at {run.rate:,.0f} puts/s", etcd.SYSTEM),
-            (tail.BACKUP, "the same during a backup", "etcd without a backup"),
-            (tail.JOIN, "the same while a node joins", "etcd without a join"),
-        ):
-            peer = (run.etcd_p999_ms, system) if run.etcd_p999_ms else None
-            rows.append(_cells(name, run.p999_ms(phase), peer, True))
+            rows.append(_cells(f"store alone: {row.name}", best[0], _best(summary, row, row.peers), row.is_latency))
     return f"{_wrapped(origin)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
@@ -176,10 +177,11 @@ def _leader_us(one: Measurement) -> float:
 
 
 def _costs(summary: Summary) -> str:
-    """Return the CPU time of our processes for each operation of the README's table."""
-    operations = {"a paid sale": _plain_sales(summary)}
-    for row in _ROWS:
-        found = (pick(summary.measurements, ours, row.workload, row.connections, row.pipeline) for ours in _OURS)
+    """Return the CPU time of our processes for each kind of sale and of request."""
+    runs = {name: run for name, run in summary.shops.items() if name in SHOPS and name.startswith("sale")}
+    operations = {SHOPS[name]: _first_shop(run) for name, run in runs.items()}
+    for row in _COST_ROWS:
+        found = (pick(summary.measurements, ours, row.workload, row.connections) for ours in _OURS)
         operations[row.name.removesuffix(", p50")] = next(filter(None, found), [])
 
     def cost(rounds: Sequence[Measurement], roles: Sequence[str]) -> str:
@@ -195,13 +197,18 @@ def _of(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
     return [one for one in measurements if one.system == system]
 
 
-def _plain_sales(summary: Summary) -> list[Measurement]:
-    return _of(summary.sales[0].measurements, sale.OURS) if summary.sales else []
+def _first_shop(run: Comparison) -> list[Measurement]:
+    return _of(run.measurements, run.measurements[0].system)
 
 
-def _peers_of(measurements: Sequence[Measurement]) -> list[str]:
-    """Return the shops that do not run on kvstore, and so have no leader."""
-    return list(dict.fromkeys(one.system for one in measurements if not _leader_us(one)))
+def _shop_rows(name: str, run: Comparison) -> Iterator[tuple[str, str, str, str]]:
+    """Yield a row for each of our shops beside each peer. A peer does not run on kvstore, and so has no leader."""
+    rates = {one.system: median(map(_rate, _of(run.measurements, one.system))) for one in run.measurements}
+    peers = {one.system: rates[one.system] for one in run.measurements if not _leader_us(one)}
+    for system, rate in rates.items():
+        if system.startswith(sale.OURS):  # such as "ours, cache off"
+            label = f"**{name}{system.removeprefix(sale.OURS)}**: {run.switched_on}"
+            yield from [_cells(label, rate, (peers[one], one)) for one in peers] or [_cells(label, rate, None)]
 
 
 def _best(summary: Summary, row: _Row, systems: Sequence[str]) -> tuple[float, str] | None:
@@ -211,12 +218,14 @@ def _best(summary: Summary, row: _Row, systems: Sequence[str]) -> tuple[float, s
         (value, system)
         for system in systems
         for workload in row.variants or (row.workload,)
-        if (value := middle(pick(summary.measurements, system, workload, row.connections, row.pipeline)))
+        if (value := middle(pick(summary.measurements, system, workload, row.connections)))
     ]
     return min(found, default=None) if row.is_latency else max(found, default=None)
 
 
-def _cells(name: str, ours: float, peer: tuple[float, str] | None, is_latency: bool) -> tuple[str, str, str, str]:
+def _cells(
+    name: str, ours: float, peer: tuple[float, str] | None, is_latency: bool = False
+) -> tuple[str, str, str, str]:
     unit = " ms" if is_latency else "/s"
     if peer is None:
         return name, number(ours) + unit, "", ""

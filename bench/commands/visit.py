@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -13,10 +15,13 @@ from rich.console import Console
 
 from bench.commands import compare, report
 from bench.common import machine, markdown
-from bench.common.arguments import absolute, between
+from bench.common.arguments import absolute, between, some_of
 from bench.common.markdown import number
-from bench.common.results import Measurement, write_json
+from bench.common.results import Measurement, merge_rounds, write_json
+from bench.peers.oscar import peer as oscar
 from bench.visit.measure import Run, measure
+
+_Say = Callable[[str], None]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,6 +30,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     # The seed's SKUs have five digits. Each visitor signs in before the run, which takes some 50 ms.
     add("--products", type=between(10, 99_999), default=usual.products, help="in the catalogue (default: %(default)s)")
     add("--visitors", type=between(1, 1000), default=usual.visitors, help="at a time (default: %(default)s)")
+    add("--peers", type=some_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
+    add("--rounds", type=between(1, 100), default=1, help="how often each shop is measured (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
@@ -34,14 +41,50 @@ def run(options: argparse.Namespace, console: Console) -> int:
     """Measure, print and return 0. Raises BenchError if a response is wrong or the audit finds something."""
     say, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
     load = Run(products=options.products, visitors=options.visitors, warmup_s=warmup_s, window_s=options.window)
-    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name, ExitStack() as stack:
         scratch = Path(name).resolve()
-        described = machine.describe(scratch)
-        measured = replace(measure(load, scratch, say), system="ours")
-    result = compare.Comparison(machine=described, command=report.command_line(sys.argv[1:]), measurements=[measured])
-    say(f"\n{report.machine_line(described)}\n{result.command}", tables(measured), report.noise([measured]), sep="\n\n")
+        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
+        result = compare.Comparison(
+            machine=machine.describe(scratch),
+            command=report.command_line(sys.argv[1:]),
+            switched_on=f"10 pages with images, {load.products:,} products; 3 % buy, with tax, invoice and emails",
+            measurements=[],
+        )
+        shops: dict[str, Callable[[_Say], Measurement]] = {"ours, cache on": partial(_ours, load, scratch)}
+        if options.peers:
+            say(oscar.DIFFERENCES)
+            shops[oscar.SYSTEM] = stack.enter_context(oscar.running(load, scratch / "oscar", partial(say, "Oscar:")))
+        for turn in range(options.rounds):
+            for shop in reversed(shops) if turn % 2 else shops:
+                one = shops[shop](partial(say, f"round {turn + 1}, {shop}:"))
+                result.measurements.append(replace(one, system=shop, round=turn))
+    say(
+        f"\n{report.machine_line(result.machine)}\n{result.command}: each shop's round with the median throughput",
+        *map(tables, merge_rounds(result.measurements)),
+        rates(result.measurements),
+        report.noise(result.measurements),
+        sep="\n\n",
+    )
     write_json(options.json, result, console)
     return 0
+
+
+def _ours(load: Run, scratch: Path, say: _Say) -> Measurement:
+    with tempfile.TemporaryDirectory(dir=scratch) as data:
+        return measure(load, Path(data), say)
+
+
+def rates(measurements: Sequence[Measurement]) -> str:
+    """Return the throughput of each shop as Markdown. A ratio is that of the first shop divided by it, in one round."""
+    shops: dict[str, list[float]] = {}
+    for one in measurements:
+        shops.setdefault(one.system, []).append(one.per_second)
+    first = shops[measurements[0].system]
+    rows = [
+        (shop, compare.spread(own), compare.spread([our / their for our, their in zip(first, own, strict=True)]))
+        for shop, own in shops.items()
+    ]
+    return markdown.table(("shop", "visits a second", "the first is"), rows)
 
 
 def tables(one: Measurement) -> str:

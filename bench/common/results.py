@@ -111,5 +111,6 @@ def median_p50_ms(rounds: Sequence[Measurement]) -> float | None:
 def write_json(path: Path | None, report: object, console: Console) -> None:
     """Write the whole report as JSON. Does nothing if `path` is None."""
     if path is not None:
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.format(msgspec.json.encode(report, enc_hook=str), indent=2) + b"\n")
         console.print(f"written to {path}")

@@ -71,7 +71,7 @@ class Browser:
 
     async def follow(self, kind: str, text: str) -> None:
         """Open the first link that has this text."""
-        link = re.search(rb'<a href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
+        link = re.search(rb'<a [^>]*?href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
         if link is None:
             raise self._failure(f"has no link {text!r}")
         await self.open(kind, self._resolved(self.path, unescape(link[1].decode())))

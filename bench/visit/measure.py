@@ -23,8 +23,7 @@ from bench.sale import measure as sale
 from bench.sale.connections import Connection, Connections
 from bench.visit.browser import IMAGE, STYLESHEET, Browser
 from bench.visit.shop import ShopWithPages
-from bench.visit.visitors import MIX, PASSWORD, SEED, Catalogue, plan, sign_in, visit
-from demo.seed.people import user
+from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of, plan, visit
 
 WORKLOAD = "visits"
 VISITORS = 32  # they never pause, so a few keep all processes busy. More only wait longer
@@ -51,7 +50,7 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
     shop = ShopWithPages(catalogue, customers=run.visitors)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
-        load = _Load(run, catalogue, shop.port, say)
+        load = Load(run, catalogue, OUR_PAGES, shop.port, say)
 
         def cpu_seconds() -> dict[str, float]:
             return {**shop.cpu_seconds(), "provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
@@ -74,12 +73,12 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
         return measured
 
 
-class _Load:
+class Load:
     """The visitors of one run. `sales` counts their orders, also those of the warm-up."""
 
-    def __init__(self, run: Run, catalogue: Catalogue, port: int, say: Callable[[str], None]) -> None:
+    def __init__(self, run: Run, catalogue: Catalogue, shop: Storefront, port: int, say: Callable[[str], None]) -> None:
         self.sales = 0
-        self._run, self._catalogue, self._port, self._say = run, catalogue, port, say
+        self._run, self._catalogue, self._shop, self._port, self._say = run, catalogue, shop, port, say
         self._connections = [Connection() for _ in range(run.visitors)]
         # Each connection has the cookies of one account, so no two visits use an account at the same time.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
@@ -90,8 +89,7 @@ class _Load:
     ) -> Measurement:
         try:
             for place, cookies in enumerate(self._accounts):
-                email = user(SEED, place + 1, PASSWORD).account.email
-                await _in_time("a sign-in", sign_in(self._browser(place, place, cookies), email))
+                await _in_time("a sign-in", self._shop.sign_in(self._browser(place, place, cookies), email_of(place)))
             # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
             await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
             await _in_time("the work after the visits", until_idle())
@@ -135,7 +133,7 @@ class _Load:
             while count < count_min or time.monotonic() < end_s:
                 kind, count = plan(first + count), count + 1
                 browser = self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {})
-                await _in_time("a visit", visit(browser, self._catalogue, kind))
+                await _in_time("a visit", visit(browser, self._shop, self._catalogue, kind))
                 self.sales += kind.buys
 
         try:

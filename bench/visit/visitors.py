@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from collections.abc import Awaitable, Callable
 from urllib.parse import quote
 
 from markupsafe import escape
 from msgspec import Struct
 
 from bench.visit.browser import Browser
+from demo.seed.people import user
 from demo.seed.products import SeedProduct, product
 
 SEED = 1
@@ -69,47 +71,75 @@ def search_words(wanted: SeedProduct, is_narrow: bool) -> str:
     return f"{series} {noun}" if is_narrow else noun
 
 
-async def sign_in(browser: Browser, email: str) -> None:
+def email_of(account: int) -> str:
+    """Return the email of one of the seed's customers, counted from 0."""
+    return user(SEED, account + 1, PASSWORD).account.email
+
+
+class Storefront(Struct, frozen=True, kw_only=True):
+    """The addresses, the HTML and the steps in which the pages of two shops differ."""
+
+    home: str
+    product: Callable[[SeedProduct, bool], str]  # its path. The flag says that it will go into the cart
+    escape: Callable[[str], str]
+    add_button: str
+    # What a page has if it lists products, shows the results for `%b`, shows a cart, confirms that one unit was added,
+    # or belongs to an account.
+    listed: bytes
+    searched: bytes
+    in_cart: bytes
+    added: bytes
+    signed_in: bytes
+    sign_in: Callable[[Browser, str], Awaitable[None]]
+    buy: Callable[[Browser, Plan], Awaitable[None]]
+    empty_cart: Callable[[Browser], Awaitable[None]]
+
+
+async def _sign_in(browser: Browser, email: str) -> None:
     await browser.open("sign in", "/sign-in")
     await browser.press("sign in", "Sign in", {"email": email, "password": PASSWORD})
     browser.expect(_ACCOUNT_LINK)
 
 
-async def visit(browser: Browser, catalogue: Catalogue, kind: Plan) -> None:
+async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, kind: Plan) -> None:
     """Make one visit. Raises BenchError if a page is wrong, also if it shows the cart or account of somebody else."""
     has_cart, searches = False, 0
 
     def check(*texts: bytes) -> None:
         for text in texts:
             browser.expect(text)
-        browser.expect(_CART_COUNT, has_cart)
-        browser.expect(_ACCOUNT_LINK, kind.is_signed_in)
+        browser.expect(shop.in_cart, has_cart)
+        browser.expect(shop.signed_in, kind.is_signed_in)
 
-    await browser.open("home", "/")
-    check(b'href="/products/')
+    await browser.open("home", shop.home)
+    check(shop.listed)
     home = browser.page
     for way, wanted in catalogue.wanted(kind):
         if way == "category":
             for category in wanted.category:
                 await browser.follow(way, category)
-                check(f"<h1>{escape(category)}</h1>".encode(), b'href="/products/')
+                check(f"<h1>{shop.escape(category)}</h1>".encode(), shop.listed)
         elif way == "search":
             words, searches = search_words(wanted, is_narrow=searches > 0), searches + 1
             await browser.press(way, "Search", {"q": words}, page=home)
-            check(f"{escape(words)}”</h1>".encode(), b'href="/products/')
-        await browser.open("product", f"/products/{quote(wanted.product.handle)}")
-        name = escape(wanted.product.name).encode()
+            check(shop.searched % shop.escape(words).encode(), shop.listed)
+        await browser.open("product", shop.product(wanted, kind.has_cart and not has_cart))
+        name = shop.escape(wanted.product.name).encode()
         check(b"<h1>%b</h1>" % name, b"<img ")
         if kind.has_cart and not has_cart:
-            await browser.press("add to cart", "Add to cart")
+            await browser.press("add to cart", shop.add_button)
             has_cart = True
-            check(name, _CART_COUNT + b"1<")
+            check(name, shop.added)
     if kind.buys:
-        await _buy(browser, kind)
+        await shop.buy(browser, kind)
     elif has_cart and kind.is_signed_in:  # a later visit has the same account, and must begin with an empty cart
-        await browser.open("cart", "/cart")
-        await browser.press("cart", "Remove")
-        browser.expect(_CART_COUNT, is_shown=False)
+        await shop.empty_cart(browser)
+        browser.expect(shop.in_cart, is_shown=False)
+
+
+async def _empty_cart(browser: Browser) -> None:
+    await browser.open("cart", "/cart")
+    await browser.press("cart", "Remove")
 
 
 async def _buy(browser: Browser, kind: Plan) -> None:
@@ -125,3 +155,19 @@ async def _buy(browser: Browser, kind: Plan) -> None:
         await asyncio.sleep(_RELOAD_S)
         await browser.open("order and pay", browser.path)
     browser.expect(b"% tax<")
+
+
+OUR_PAGES = Storefront(
+    home="/",
+    product=lambda wanted, _: f"/products/{quote(wanted.product.handle)}",
+    escape=escape,
+    add_button="Add to cart",
+    listed=b'href="/products/',
+    searched="%b”</h1>".encode(),
+    in_cart=_CART_COUNT,
+    added=_CART_COUNT + b"1<",
+    signed_in=_ACCOUNT_LINK,
+    sign_in=_sign_in,
+    buy=_buy,
+    empty_cart=_empty_cart,
+)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
+from functools import cache
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -123,11 +124,11 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
     """Give images to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
     `KvError`."""
     loading = Loading()
-    drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}  # some 700, of 10 KB each
+    drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}
 
     async def image(motif: Motif) -> ResizedImage:
         if motif not in drawn:
-            drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: image_of(draw(motif))))
+            drawn[motif] = asyncio.create_task(asyncio.to_thread(seed_image, motif))
         return await drawn[motif]
 
     async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
@@ -153,6 +154,12 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
     motifs = (wanted_images(seed, number) for number in range(1, count + 1))
     await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
     return loading
+
+
+@cache  # a benchmark fills many shops. There are only some 700 motifs, of 10 KB each
+def seed_image(motif: Motif) -> ResizedImage:
+    """Draw a motif, and return its files."""
+    return image_of(draw(motif))
 
 
 def wanted_images(seed: int, number: int) -> dict[str, Motif]:

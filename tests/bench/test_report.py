@@ -76,6 +76,7 @@ SALE = replace(
 SALES = compare.Comparison(
     machine=STORE.machine,
     command="python -m bench sale --peers fastapi",
+    switched_on="no tax",
     measurements=[SALE, replace(SALE, system="peer", per_second=200, cpu_us_per_op={"database": 900})],
 )
 
@@ -114,7 +115,7 @@ def test_flushes_and_compactions_are_found_in_the_log_of_a_real_rocksdb(tmp_path
 
 
 def test_a_report_is_drawn_again_from_its_json(tmp_path: Path) -> None:
-    for name, part in {"core": STORE, "sale": SALES, "load": [SEEN], "tail": TAIL}.items():
+    for name, part in {"core": STORE, "sale-bare": SALES, "load": [SEEN], "tail": TAIL}.items():
         (tmp_path / f"{name}.json").write_bytes(msgspec.json.encode(part))
     parser = argparse.ArgumentParser()
     summary.add_arguments(parser)
@@ -128,8 +129,29 @@ def cells(table: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines() if line.startswith("|")][2:]
 
 
-def test_the_overview_begins_with_paid_sales_and_says_where_we_are_slower() -> None:
-    assert [row[1:] for row in cells(tables.overview(tables.Summary(store=STORE, sales=[SALES])))] == [
+def test_the_overview_begins_with_visits_and_says_what_is_on_and_where_we_are_slower(tmp_path: Path) -> None:
+    ours = [replace(SALE, system="ours, cache on"), replace(SALE, system="ours, cache off", per_second=100)]
+    visits = replace(SALES, switched_on="images", measurements=[*ours, SALES.measurements[1]])
+    whole = replace(SALES, switched_on="tax", measurements=[SALE])
+    for name, part in {
+        "core": STORE,
+        "sale-aged": SALES,
+        "sale-bare": SALES,
+        "sale-whole": whole,
+        "visit": visits,
+    }.items():
+        (tmp_path / f"{name}.json").write_bytes(msgspec.json.encode(part))
+    rows = cells(tables.overview(tables.read(tmp_path)))
+    assert [row[0] for row in rows[:4]] == [
+        "**visits, cache on**: images",
+        "**visits, cache off**: images",
+        "**whole sales**: tax",
+        "**bare sales**: no tax",
+    ]
+    assert [row[1:] for row in rows] == [
+        ["500/s", "peer: 200/s", "2.50 times as fast"],
+        ["100/s", "peer: 200/s", "**2.00 times slower**"],
+        ["500/s", "", ""],
         ["500/s", "peer: 200/s", "2.50 times as fast"],
         ["6,000/s", f"{postgres.SYSTEM}: 1,500/s", "4.00 times as fast"],
         ["1.00 ms", f"{etcd.SYSTEM}: 0.50 ms", "**2.00 times slower**"],
@@ -153,5 +175,5 @@ def test_only_the_marked_part_of_a_page_is_written() -> None:
 
 
 def test_the_pages_have_a_place_for_each_table() -> None:
-    for path, name, table in tables.of_pages(tables.Summary(store=STORE, sales=[SALES], long_run=TAIL)):
+    for path, name, table in tables.of_pages(tables.Summary(store=STORE, shops={"sale-bare": SALES}, long_run=TAIL)):
         assert table in tables.with_table((ROOT / path).read_text(encoding="utf-8"), name, table)

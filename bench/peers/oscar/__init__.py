@@ -1,0 +1,1 @@
+"""django-oscar, the peer of `python -m bench visit`. `peer.py` starts and visits the Django project in `site/`."""

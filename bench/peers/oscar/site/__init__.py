@@ -1,0 +1,1 @@
+"""The Django project. It runs in processes of its own, and imports nothing of ours."""

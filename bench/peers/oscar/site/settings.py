@@ -1,0 +1,54 @@
+"""The settings that Oscar needs, and those that its docs and Django's advise for performance in production."""
+
+import os
+
+import oscar
+from oscar.defaults import *  # noqa: F403
+
+_DIRECTORY = os.environ["OSCAR_DIRECTORY"]
+
+DEBUG = False  # so Django also caches the compiled templates
+SECRET_KEY = os.environ["OSCAR_SECRET_KEY"]
+ALLOWED_HOSTS = ["127.0.0.1"]
+SITE_ID = 1
+LANGUAGE_CODE = "en-gb"  # the language of its templates
+ROOT_URLCONF = "bench.peers.oscar.site.urls"
+INSTALLED_APPS = [*oscar.INSTALLED_APPS, "sorl.thumbnail"]
+MIDDLEWARE = [
+    "django.middleware.security.SecurityMiddleware",
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.middleware.common.CommonMiddleware",
+    "django.middleware.csrf.CsrfViewMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+    "oscar.apps.basket.middleware.BasketMiddleware",
+    "django.contrib.flatpages.middleware.FlatpageFallbackMiddleware",
+]
+_PROCESSORS = [
+    "django.template.context_processors.request",
+    "django.contrib.auth.context_processors.auth",
+    "django.contrib.messages.context_processors.messages",
+    "oscar.apps.search.context_processors.search_form",
+    "oscar.apps.checkout.context_processors.checkout",
+    "oscar.apps.communication.notifications.context_processors.notifications",
+    "oscar.core.context_processors.metadata",
+]
+_ENGINE = "django.template.backends.django.DjangoTemplates"
+TEMPLATES = [{"BACKEND": _ENGINE, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
+_DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": f"{_DIRECTORY}/postgres", "NAME": "postgres"}
+DATABASES = {"default": {**_DATABASE, "USER": "bench", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}}
+# A list reads the cache for each thumbnail and category, so memory is faster than a server. It holds all of them.
+_CACHE = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
+CACHES = {"default": {**_CACHE, "TIMEOUT": None}}
+SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"  # as in our shop
+AUTHENTICATION_BACKENDS = ["oscar.apps.customer.auth_backends.EmailBackend"]
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]  # nobody signs in during the measurement
+STATIC_URL, STATIC_ROOT = "/static/", f"{_DIRECTORY}/files/static"
+MEDIA_URL, MEDIA_ROOT = "/media/", f"{_DIRECTORY}/files/media"
+EMAIL_HOST, EMAIL_PORT = "127.0.0.1", int(os.environ["OSCAR_EMAIL_PORT"])
+LOGGING = {"version": 1, "handlers": {"log": {"class": "logging.StreamHandler"}}, "root": {"handlers": ["log"]}}
+HAYSTACK_CONNECTIONS = {"default": {"ENGINE": "haystack.backends.simple_backend.SimpleEngine"}}  # see `urls.py`
+HAYSTACK_SIGNAL_PROCESSOR = "haystack.signals.BaseSignalProcessor"
+OSCAR_ALLOW_ANON_CHECKOUT = True
+OSCAR_DEFAULT_CURRENCY = "EUR"
+OSCAR_PRODUCTS_PER_PAGE = 24  # as in our shop
