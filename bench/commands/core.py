@@ -41,7 +41,6 @@ from tests.support.rig.process import Process, python, wait_until
 _EVERY_ROUND = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
-    Point(kind=Kind.PUT, connections=64, pipeline=16),
     Point(kind=Kind.GET, connections=64),
     Point(kind=Kind.ORDER_HOT, connections=64),
     Point(kind=Kind.ORDER_MANY, connections=64),

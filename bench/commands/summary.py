@@ -1,4 +1,4 @@
-"""`python -m bench report`: runs `core`, `visit`, `sale`, `http`, the open loop and `tail`, and makes a page with plots.
+"""`python -m bench report`: runs `core`, `visit`, `sale`, `http`, the open loop and `tail`, and makes one page.
 
 Each part writes its figures into a JSON file. The page, the plots and the tables of the docs are made from these alone.
 """

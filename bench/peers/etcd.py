@@ -89,9 +89,9 @@ class Etcd:
         self._servers.clear()
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
-        points = [(Kind.PUT, 1, 1), (Kind.PUT, 256, 1), (Kind.PUT, 64, 16), (Kind.GET, 64, 1)]
+        points = [(Kind.PUT, 1, 1), (Kind.PUT, 256, 1), (Kind.GET, 64, 1)]
         if everything:
-            points += [(Kind.PUT, 64, 1), (Kind.GET, 1, 1), (Kind.GET, 64, 16)]
+            points += [(Kind.PUT, 64, 1), (Kind.PUT, 64, 16), (Kind.GET, 1, 1), (Kind.GET, 64, 16)]
         for kind, connections, pipeline in points:
             yield self.measure_one(Point(kind=kind, connections=connections, pipeline=pipeline))
 
