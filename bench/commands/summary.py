@@ -84,7 +84,7 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
     write_json(files["core"], core.run(stores, console), console)
     rounds, floor = f"--rounds={stores.rounds}", "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
     shops = {
-        "visit": (visit, [rounds, f"--peers={'oscar' if 'oscar' in options.peers else 'none'}"]),
+        "visit": (visit, [rounds, "--cache=on,off", f"--peers={'oscar' if 'oscar' in options.peers else 'none'}"]),
         "sale-whole": (sale, [rounds]),
         "sale-bare": (sale, [rounds, "--bare", f"--peers={floor}"]),
     }

@@ -17,11 +17,12 @@ from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.markdown import number
-from bench.common.results import Measurement, merge_rounds, write_json
+from bench.common.results import BenchError, Measurement, merge_rounds, write_json
 from bench.peers.oscar import peer as oscar
 from bench.visit.measure import Run, measure
 
 _Say = Callable[[str], None]
+_CACHE: dict[str, dict[str, bool]] = {"on": {}, "off": {"has_cache": False}}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,6 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     # The seed's SKUs have five digits. Each visitor signs in before the run, which takes some 50 ms.
     add("--products", type=between(10, 99_999), default=usual.products, help="in the catalogue (default: %(default)s)")
     add("--visitors", type=between(1, 1000), default=usual.visitors, help="at a time (default: %(default)s)")
+    add("--cache", type=some_of(_CACHE), default="on", help="our page cache: on, off, or on,off (default: on)")
     add("--peers", type=some_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
     add("--rounds", type=between(1, 100), default=1, help="how often each shop is measured (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
@@ -40,6 +42,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace, console: Console) -> int:
     """Measure, print and return 0. Raises BenchError if a response is wrong or the audit finds something."""
     say, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
+    if not options.cache:
+        raise BenchError("--cache must be on, off, or on,off")
     load = Run(products=options.products, visitors=options.visitors, warmup_s=warmup_s, window_s=options.window)
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name, ExitStack() as stack:
         scratch = Path(name).resolve()
@@ -50,7 +54,9 @@ def run(options: argparse.Namespace, console: Console) -> int:
             switched_on=f"10 pages with images, {load.products:,} products; 3 % buy, with tax, invoice and emails",
             measurements=[],
         )
-        shops: dict[str, Callable[[_Say], Measurement]] = {"ours, cache on": partial(_ours, load, scratch)}
+        shops: dict[str, Callable[[_Say], Measurement]] = {
+            f"ours, cache {state}": partial(_ours, replace(load, **_CACHE[state]), scratch) for state in options.cache
+        }
         if options.peers:
             say(oscar.DIFFERENCES)
             shops[oscar.SYSTEM] = stack.enter_context(oscar.running(load, scratch / "oscar", partial(say, "Oscar:")))

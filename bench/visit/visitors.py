@@ -83,8 +83,8 @@ class Storefront(Struct, frozen=True, kw_only=True):
     product: Callable[[SeedProduct, bool], str]  # its path. The flag says that it will go into the cart
     escape: Callable[[str], str]
     add_button: str
-    # What a page has if it lists products, shows the results for `%b`, shows a cart, confirms that one unit was added,
-    # or belongs to an account.
+    # The HTML that marks a list of products, the results of a search for `%b`, a cart that is not empty, one added
+    # unit, and a signed-in visitor.
     listed: bytes
     searched: bytes
     in_cart: bytes
