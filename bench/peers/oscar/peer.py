@@ -184,7 +184,7 @@ _PAGES = Storefront(
     add_button="Add to basket",
     listed=b'class="product_pod"',
     searched=b'Products matching "%b"',
-    in_cart=b'href="/checkout/"',
+    in_cart=b"Total: ",
     added=b"has been added to your basket",
     signed_in=b'id="logout_link"',
     sign_in=_sign_in,

@@ -52,3 +52,6 @@ HAYSTACK_SIGNAL_PROCESSOR = "haystack.signals.BaseSignalProcessor"
 OSCAR_ALLOW_ANON_CHECKOUT = True
 OSCAR_DEFAULT_CURRENCY = "EUR"
 OSCAR_PRODUCTS_PER_PAGE = 24  # as in our shop
+# Our shop has none of these, so Oscar does not pay for them.
+OSCAR_HIDDEN_FEATURES = ["reviews", "wishlists"]
+OSCAR_RECENTLY_VIEWED_PRODUCTS = 0
