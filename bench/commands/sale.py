@@ -142,6 +142,12 @@ def run(options: argparse.Namespace, console: Console) -> int:
     return 0
 
 
+def _switched_on(run: Run, demand: orders.Demand) -> str:
+    lines = f"{len(demand.orders):,} real orders" if demand.is_real else "one line"
+    prices = "tax, shipping and a coupon" if run.is_priced else "no tax"
+    return f"{lines}; card; {prices}; {'invoice and emails' if run.has_documents else 'no invoice or emails'}"
+
+
 def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, str]]:
     """Yield the figures of each shop. A ratio is a figure divided by that of the first shop in the same round."""
     shops: dict[str, list[dict[str, float]]] = {}
@@ -156,12 +162,6 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
             if rounds is not first and all(one.get(figure) for one in first):
                 ratio = compare.spread([value / one[figure] for value, one in zip(values, first, strict=True)])
             yield shop, figure, compare.spread(values), ratio
-
-
-def _switched_on(run: Run, demand: orders.Demand) -> str:
-    lines = f"{len(demand.orders):,} real orders" if demand.is_real else "one line"
-    prices = "tax, shipping and a coupon" if run.is_priced else "no tax"
-    return f"{lines}; card; {prices}; {'invoice and emails' if run.has_documents else 'no invoice or emails'}"
 
 
 def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]) -> None:

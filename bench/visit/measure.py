@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from bench.common import machine
 from bench.common.results import BenchError, Measurement, percentile
 from bench.sale import measure as sale
 from bench.sale.connections import Connection, Connections
+from bench.sale.system import Setup
 from bench.visit.browser import IMAGE, STYLESHEET, Browser
 from bench.visit.shop import ShopWithPages
 from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of, plan, visit
@@ -50,22 +52,13 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
     shop = ShopWithPages(catalogue, customers=run.visitors)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
-        load = Load(run, catalogue, OUR_PAGES, shop.port, say)
+        load = Load(run, catalogue, [shop.port], say)
 
         def cpu_seconds() -> dict[str, float]:
             return {**shop.cpu_seconds(), "provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
 
-        async def until_idle() -> None:
-            with closing(Connections(provider.port, 1)) as control:
-                async with shop.backlog() as backlog:
-                    while True:  # other processes do this work, so there is no event to wait for
-                        webhooks = await sale.count_webhooks(control, sale.provider_key(setup))
-                        if not (webhooks.waiting or await backlog()):
-                            return
-                        await asyncio.sleep(_TICK_S)
-
         try:
-            measured = uvloop.run(load.run(cpu_seconds, until_idle))
+            measured = uvloop.run(load.run(cpu_seconds, partial(until_idle, shop, setup, provider.port)))
         finally:  # if a process has ended, that is the better message
             provider.check()
             shop.check()
@@ -73,12 +66,30 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
         return measured
 
 
-class Load:
-    """The visitors of one run. `sales` counts their orders, also those of the warm-up."""
+async def until_idle(shop: ShopWithPages, setup: Setup, provider_port: int) -> None:
+    """Return when the last webhook, invoice and email are done."""
+    with closing(Connections(provider_port, 1)) as control:
+        async with shop.backlog() as backlog:
+            while True:  # other processes do this work, so there is no event to wait for
+                webhooks = await sale.count_webhooks(control, sale.provider_key(setup))
+                if not (webhooks.waiting or await backlog()):
+                    return
+                await asyncio.sleep(_TICK_S)
 
-    def __init__(self, run: Run, catalogue: Catalogue, shop: Storefront, port: int, say: Callable[[str], None]) -> None:
-        self.sales = 0
-        self._run, self._catalogue, self._shop, self._port, self._say = run, catalogue, shop, port, say
+
+class Load:
+    """The visitors of one run, spread over `ports`. `sales` counts their orders, also those of the warm-up."""
+
+    def __init__(
+        self,
+        run: Run,
+        catalogue: Catalogue,
+        ports: Sequence[int],
+        say: Callable[[str], None],
+        shop: Storefront = OUR_PAGES,
+    ) -> None:
+        self.sales, self._shop = 0, shop
+        self._run, self._catalogue, self._ports, self._say = run, catalogue, ports, say
         self._connections = [Connection() for _ in range(run.visitors)]
         # Each connection has the cookies of one account, so no two visits use an account at the same time.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
@@ -145,8 +156,8 @@ class Load:
         return count
 
     def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Browser:
-        address = _ADDRESSES + 256 * (number % _NETWORKS)
-        return Browser(self._connections[place], self._port, str(address), cookies, self._latencies)
+        address, port = _ADDRESSES + 256 * (number % _NETWORKS), self._ports[place % len(self._ports)]
+        return Browser(self._connections[place], port, str(address), cookies, self._latencies)
 
 
 async def _in_time(what: str, work: Awaitable[None]) -> None:

@@ -90,7 +90,7 @@ def running(run: Run, directory: Path, say: _Say) -> Iterator[Callable[[_Say], M
 
     def measure(tell: _Say) -> Measurement:
         nonlocal sales
-        load = Load(run, catalogue, _PAGES, port, tell)
+        load = Load(run, catalogue, [port], tell, _PAGES)
         try:
             measured = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no work follows a response
         except BenchError as error:
