@@ -132,7 +132,7 @@ def _export(catalogue: Catalogue, customers: int, directory: Path) -> Path:
             (media / name).write_bytes(content)
         stock = {each.sku: sum(delta for sku, delta, _ in one.stock if sku == each.sku) for each in given.variants}
         stock[one.sku] += STOCK * is_bestseller
-        fields = {"pk": _number(one) * _IDS_EACH, "slug": given.handle, "title": given.name}
+        fields = {"pk": _number(one) * _IDS_EACH, "slug": one.sku, "title": given.name}
         products.append({
             "fields": {**fields, "description": given.description},
             "category": one.category,
@@ -151,7 +151,7 @@ def _number(one: SeedProduct) -> int:
 
 def _product_path(wanted: SeedProduct, is_added: bool) -> str:
     is_variant = is_added and len(wanted.product.variants) > 1  # then only the page of a variant has the button
-    return f"/catalogue/{wanted.product.handle}_{_number(wanted) * _IDS_EACH + is_variant}/"
+    return f"/catalogue/{wanted.sku}_{_number(wanted) * _IDS_EACH + is_variant}/"
 
 
 async def _sign_in(browser: Browser, email: str) -> None:
