@@ -124,7 +124,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
         scratch = Path(name).resolve()
         scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
         result = compare.Comparison(
-            machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
+            machine=machine.describe(scratch),
+            command=report.command_line(sys.argv[1:]),
+            switched_on=_switched_on(chosen[0].run, demand),
+            measurements=[],
         )
         aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales-retention-{options.retention}"
         if options.aged and not aged.exists():
@@ -148,6 +151,12 @@ def run(options: argparse.Namespace, console: Console) -> int:
         say(report.noise(result.measurements))
         write_json(options.json, result, console)
     return 0
+
+
+def _switched_on(run: Run, demand: orders.Demand) -> str:
+    lines = f"{len(demand.orders):,} real orders" if demand.is_real else "one line"
+    prices = "tax, shipping and a coupon" if run.is_priced else "no tax"
+    return f"{lines}; card; {prices}; {'invoice and emails' if run.has_documents else 'no invoice or emails'}"
 
 
 def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, str]]:

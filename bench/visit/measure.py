@@ -25,8 +25,7 @@ from bench.sale.connections import Connection, Connections
 from bench.sale.system import Setup
 from bench.visit.browser import IMAGE, STYLESHEET, Browser
 from bench.visit.shop import ShopWithPages
-from bench.visit.visitors import MIX, PASSWORD, SEED, Catalogue, plan, sign_in, visit
-from demo.seed.people import user
+from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of, plan, visit
 
 WORKLOAD = "visits"
 VISITORS = 32  # they never pause, so a few keep all processes busy. More only wait longer
@@ -81,8 +80,15 @@ async def until_idle(shop: ShopWithPages, setup: Setup, provider_port: int) -> N
 class Load:
     """The visitors of one run, spread over `ports`. `sales` counts their orders, also those of the warm-up."""
 
-    def __init__(self, run: Run, catalogue: Catalogue, ports: Sequence[int], say: Callable[[str], None]) -> None:
-        self.sales = 0
+    def __init__(
+        self,
+        run: Run,
+        catalogue: Catalogue,
+        ports: Sequence[int],
+        say: Callable[[str], None],
+        shop: Storefront = OUR_PAGES,
+    ) -> None:
+        self.sales, self._shop = 0, shop
         self._run, self._catalogue, self._ports, self._say = run, catalogue, ports, say
         self._connections = [Connection() for _ in range(run.visitors)]
         # Each connection has the cookies of one account, so no two visits use an account at the same time.
@@ -94,8 +100,7 @@ class Load:
     ) -> Measurement:
         try:
             for place, cookies in enumerate(self._accounts):
-                email = user(SEED, place + 1, PASSWORD).account.email
-                await _in_time("a sign-in", sign_in(self._browser(place, place, cookies), email))
+                await _in_time("a sign-in", self._shop.sign_in(self._browser(place, place, cookies), email_of(place)))
             # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
             await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
             await _in_time("the work after the visits", until_idle())
@@ -139,7 +144,7 @@ class Load:
             while count < count_min or time.monotonic() < end_s:
                 kind, count = plan(first + count), count + 1
                 browser = self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {})
-                await _in_time("a visit", visit(browser, self._catalogue, kind))
+                await _in_time("a visit", visit(browser, self._shop, self._catalogue, kind))
                 self.sales += kind.buys
 
         try:
