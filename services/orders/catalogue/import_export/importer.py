@@ -1,7 +1,7 @@
 """Writes the products of a file into the catalogue.
 
-**Atomic products.** One transaction writes a product with all its variants and their stock. Its images follow, one by
-one. So an import may be killed at any moment, and the next one adds what is missing.
+**Atomic products.** One transaction writes a product with all its variants, and usually their stock (`ProductWrite`).
+Its images follow, one by one. So an import may be killed at any moment, and the next one adds what is missing.
 
 **Matching existing products.** A product is matched by its handle (its URL slug). If the file has no handles, it is
 found by its SKUs. If staff have changed the handle, it is found by its SKUs and its name. A renamed product without
@@ -348,10 +348,8 @@ class Importer:
                 entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())
                 del wanted[sku]
         changed = [sku for sku, count in wanted.items() if count != held[sku]]
-        # A new SKU has no stock yet, and the write compares that it is new. So it needs no room in the transaction.
-        compared = [sku for sku in changed if records[sku] is not None or sku in product.held]
         stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
-        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
+        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed]
 
     async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
         """Add the images that the product lacks. Return whether it has got any."""

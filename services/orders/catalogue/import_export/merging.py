@@ -31,11 +31,10 @@ _SOURCE_CHARS_MAX: Final = 500  # so 250 images leave room in the product's reco
 
 
 class Merged(Struct):
-    """The product to write, and the entry of each of its SKUs that the file has. `held` are its SKUs before."""
+    """The product to write, and the entry of each of its SKUs that the file has."""
 
     given: ProductInput
     variants: dict[str, VariantEntry]
-    held: set[str]
 
 
 def merged(entry: Entry, before: Product | None, taken: Container[str], category_ids: list[int] | None) -> Merged:
@@ -106,7 +105,7 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
         fields["category_ids"] = category_ids
     if not (old and old.is_active) and not any(one["price"] or one["is_active"] for one in listed):
         fields["is_active"] = False
-    return Merged(_product(entry, old, fields), imported, held)
+    return Merged(_product(entry, old, fields), imported)
 
 
 def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> ProductInput:

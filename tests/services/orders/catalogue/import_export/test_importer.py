@@ -21,6 +21,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name
 from services.orders.catalogue.resizing import SIDES
+from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import Variant, image_file_key, on_hand_key
 from tests.services.orders.catalogue.import_export.files import SHOPIFY, WOOCOMMERCE, imported, products, said
 from tests.support.shop.shop import Shop
@@ -94,6 +95,37 @@ async def test_the_largest_product_goes_in_and_its_stock_can_be_set_again(store:
         assert said(await imported(store, header + rows)) == {(VARIANTS_MAX + 2, "too_large")}
         level = (await Catalogue(store).stocks(["s249"], for_staff=True))["s249"]
         assert (level.on_hand, level.allocated) == (count, 0)
+
+
+async def test_the_fullest_transaction_of_a_product_and_its_stock_fits(store: kvstore.Client) -> None:
+    header = "Handle,Title,Option1 Name,Option1 Value,Variant SKU,Variant Price,Variant Inventory Qty\n"
+    rows = "".join(f"a,A,No.,{at},s{at},1,{at % 2}\n" for at in range(VARIANTS_MAX))
+    assert not said(await imported(store, header + rows))
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+async def test_another_import_between_a_large_product_and_its_stock(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+) -> None:
+    content = "Handle,Title,Option1 Name,Option1 Value,Variant SKU,Variant Price,Variant Inventory Qty\n"
+    content += "".join(f"a,A,No.,{at},s{at},1,5\n" for at in range(VARIANTS_MAX))
+    commit = Catalogue.commit
+
+    async def interrupted(self: Catalogue, write: ProductWrite, by: None) -> StoredProduct:
+        if write.revision:  # the product is written, and its stock is not
+            monkeypatch.undo()
+            if is_killed:
+                raise InterruptedError
+            await imported(store, content)
+        return await commit(self, write, by)
+
+    monkeypatch.setattr(Catalogue, "commit", interrupted)
+    if is_killed:
+        with pytest.raises(InterruptedError):
+            await imported(store, content)
+    assert not said(await imported(store, content))
+    levels = await Catalogue(store).stocks([f"s{at}" for at in range(VARIANTS_MAX)], for_staff=True)
+    assert {(one.on_hand, one.allocated) for one in levels.values()} == {(5, 0)}
 
 
 async def test_stock_that_orders_have_changed_stays(
