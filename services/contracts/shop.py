@@ -71,7 +71,7 @@ class Budget(Struct, frozen=True):
 
     - `stock_percent`: the share of the stock that bank transfers and cash on delivery may reserve. 100 means no limit.
     - `orders`: how many may be open. The default is enough for 50 a day, whose cash takes three weeks to come.
-      Small orders whose immediate payment is in progress may hold 20 times as many units.
+      Small orders whose immediate payment waits for the provider may hold 20 times as many units.
     - `emails_per_hour`: about these orders. Mail servers notice hundreds of unwanted ones a day.
     """
 

@@ -5,6 +5,7 @@ An attacker can get any number of accounts, emails and IP addresses, so the limi
 | `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
 |---|---|---|
 | `paying` | came with an immediate payment, such as a card | see below. It lasts for `PAYING_MS` |
+| `small` | the same, has up to `SMALL_UNITS`, and waits for the customer | any amount, for the rest of that time |
 | `large` | the same, has over `SMALL_UNITS`, and waits for the customer | half of what the next two leave |
 | `minutes` | came without a payment, or its payment did not succeed | half |
 | `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
@@ -18,6 +19,9 @@ They have no limit for each product, which would cost every sale an operation fo
 - Small orders may hold `SMALL_UNITS` for each of `Budget.orders`. In a flash sale, that may be all the stock.
 - A larger one is taken while the other large ones hold at most half of the shop's stock. Its own units do not count
   yet, because a paying customer may buy everything.
+
+Orders that are `small` are in no count. A stranger can leave payment pages open, and would use up any limit. That would
+close the whole shop, whereas now it holds only the goods of these orders.
 
 The limits are bounds on `Add`, so the store checks them in the order's transaction (`records/unpaid_counts.py`).
 `emails/budget.py` has the limit on emails.

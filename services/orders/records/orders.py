@@ -88,6 +88,7 @@ class Reservation(StrEnum):
     """How long an unpaid order reserves its goods. `checkout/unpaid_budget.py` explains each kind."""
 
     PAYING = "paying"
+    SMALL = "small"
     LARGE = "large"
     MINUTES = "minutes"
     DAYS = "days"
@@ -273,7 +274,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def is_paying(self) -> bool:
         """Whether it came with an immediate payment, and does not count as an unpaid order yet."""
-        return self.reservation in (Reservation.PAYING, Reservation.LARGE)
+        return self.reservation in (Reservation.PAYING, Reservation.SMALL, Reservation.LARGE)
 
     @property
     def units(self) -> int:

@@ -37,7 +37,7 @@ def coupon_count_key(code: str) -> bytes:
 
 def counts_of(order: Order) -> dict[bytes, int]:
     """Return what an order adds to each count, by key."""
-    if order.reservation is None:
+    if order.reservation is None or order.reservation is Reservation.SMALL:
         return {}
     if order.reservation is Reservation.PAYING:
         units = order.units

@@ -47,7 +47,7 @@ from services.orders.providers.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.records.orders import Order, Payment, Refund, StockHeld
+from services.orders.records.orders import SMALL_UNITS, Order, Payment, Refund, Reservation, StockHeld
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_units, overpaid
 from services.shared.problems import Problem, field_problem
@@ -510,6 +510,8 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
         action_qr=action.qr,
         instructions=action.instructions,
     )
+    if draft.order.reservation is Reservation.PAYING and draft.order.units <= SMALL_UNITS:
+        draft.set(reservation=Reservation.SMALL)
     _extend(draft, payment)
     wait_for_customer(draft, attempt)
 

@@ -166,6 +166,17 @@ async def test_cards_without_a_result_hold_a_bounded_stock(paid: PaidShop, store
         await paid.becomes(await (await order(paid, paid.buyer, {"mug": count}, CARD)).json(), state="confirmed")
 
 
+async def test_payment_pages_that_are_left_open_keep_no_card_out(paid: PaidShop) -> None:
+    await set_budget(paid, orders=2)
+    await paid.shop.stock(paid.staff, "sticker", 1000, price=100)
+    for _ in range(2):
+        left_open = await (await order(paid, paid.buyer, {"sticker": 20}, PAGE)).json()
+        await paid.payment_becomes(left_open, "requires_action")
+    await paid.shop.stock(paid.staff, "mug", 1)
+    assert (await order(paid, None, {"mug": 1}, CARD)).status == 201
+    assert await paid.stock_of("sticker") == (960, 40, 0)
+
+
 async def test_large_orders_by_card_may_hold_more_than_half_of_their_own_products(paid: PaidShop) -> None:
     await paid.stop_workers()
     await paid.shop.stock(paid.staff, "sticker", 1000, price=1)
