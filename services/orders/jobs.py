@@ -18,6 +18,7 @@ from services.orders.invoices.issuing import (
     issue_documents,
     issue_failed,
 )
+from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.payment_jobs import (
     PAYMENT_MOVED,
@@ -73,7 +74,14 @@ class OrderJobs:
             ISSUE_JOB: partial(issue_documents, store),
             FAILED_JOB: partial(issue_failed, store, orders),
             FORGET_BUYER: partial(forget_buyer, store),
-            IMPORT_JOB: Imports(store).run,
+            IMPORT_JOB: partial(_import, store, Imports(store)),
             FORGET_CUSTOMER: partial(forget_customer, store, orders),
             FORGET_ORDER: partial(forget_order, store, orders),
         }
+
+
+async def _import(store: kvstore.Client, imports: Imports, run: kvstore.JobRun) -> None:
+    """Run an import, after the migrations. If a backup of 1.0.0 was just restored, it would otherwise find no stock,
+    and add the stock of its file a second time."""
+    await MIGRATIONS.run(store)
+    await imports.run(run)

@@ -10,7 +10,9 @@ import pytest
 import kvstore
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export import importer, imports
-from services.orders.catalogue.import_export.imports import IMPORT_JOB, UNATTENDED_MS, Imports
+from services.orders.catalogue.import_export.imports import IMPORT_JOB, UNATTENDED_MS
+from services.orders.jobs import OrderJobs
+from services.orders.migrations import MIGRATIONS
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -42,7 +44,7 @@ async def work(store: kvstore.Client) -> None:
     worker = as_program(store, "worker")
     for record in (await store.range(prefix=queue_of(Service.ORDERS).jobs_prefix)).records:
         if decode_job(record.value).kind == IMPORT_JOB:
-            await Imports(worker).run(run_of(worker, Service.ORDERS, record))
+            await OrderJobs(worker).handlers[IMPORT_JOB](run_of(worker, Service.ORDERS, record))
 
 
 def before_the_fourth_product(monkeypatch: pytest.MonkeyPatch, happens: Any) -> None:
@@ -55,6 +57,21 @@ def before_the_fourth_product(monkeypatch: pytest.MonkeyPatch, happens: Any) -> 
         return await commit(self, write, by)
 
     monkeypatch.setattr(Catalogue, "commit", committing)
+
+
+async def test_an_import_after_the_restore_of_an_old_backup_does_not_add_the_stock_twice(
+    store: kvstore.Client, shop: Shop
+) -> None:
+    staff = await shop.staff()
+    await send(shop, staff)
+    await work(store)
+    await send(shop, staff)
+    counters = kvstore.Delete(b"orders/units/s0/", kvstore.prefix_end(b"orders/units/s0/"))
+    old = kvstore.Put(b"orders/stock/s0/on_hand", b"5")
+    await store.txn(success=[counters, old, kvstore.Delete(MIGRATIONS.position_key)])
+    await work(store)
+    await MIGRATIONS.run(store)
+    assert await shop.on_hand("s0") == 5
 
 
 async def test_another_worker_continues_a_killed_import(
