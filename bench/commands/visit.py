@@ -26,6 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--products", type=between(10, 99_999), default=usual.products, help="in the catalogue (default: %(default)s)")
     add("--visitors", type=between(1, 1000), default=usual.visitors, help="at a time (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
+    add("--no-cache", action="store_true", help="start the pages with --no-cache")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
@@ -34,6 +35,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     """Measure, print and return 0. Raises BenchError if a response is wrong or the audit finds something."""
     say, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
     load = Run(products=options.products, visitors=options.visitors, warmup_s=warmup_s, window_s=options.window)
+    load = replace(load, has_cache=not options.no_cache)
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
         described = machine.describe(scratch)

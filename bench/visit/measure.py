@@ -42,13 +42,14 @@ class Run(Struct, frozen=True, kw_only=True):
     warmup_s: float = 5.0
     window_s: float = 30.0
     visits_min: int = MIX
+    has_cache: bool = True
 
 
 def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measurement:
     """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
     something."""
     catalogue, begun_s = Catalogue(run.products), time.monotonic()
-    shop = ShopWithPages(catalogue, customers=run.visitors)
+    shop = ShopWithPages(catalogue, customers=run.visitors, has_cache=run.has_cache)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
         load = _Load(run, catalogue, shop.port, say)

@@ -19,10 +19,10 @@ _BEHIND_A_PROXY = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 class ShopWithPages(OurShop):
     """The pages listen on `port`. The first `customers` accounts of the seed exist."""
 
-    def __init__(self, catalogue: Catalogue, customers: int) -> None:
+    def __init__(self, catalogue: Catalogue, customers: int, *, has_cache: bool = True) -> None:
         super().__init__()
         self.port = 0
-        self._catalogue, self._customers = catalogue, customers
+        self._catalogue, self._customers, self._has_cache = catalogue, customers, has_cache
 
     def _open(self, is_new: bool) -> None:
         setup, (self.port, users_port) = self._setup, free_ports(2)
@@ -35,7 +35,11 @@ class ShopWithPages(OurShop):
         shop = self._start_programs(to_users, *_BEHIND_A_PROXY)
         asyncio.run(self._fill())
         # The pages start only now, so that they cannot have cached anything of the empty shop.
-        of_pages = (to_users, "--extension=bench.visit.card:open_extension")
+        of_pages = (
+            to_users,
+            "--extension=bench.visit.card:open_extension",
+            "--cache" if self._has_cache else "--no-cache",
+        )
         for name, port, options in (("users", users_port, ()), ("pages", self.port, of_pages)):
             arguments = (*_BEHIND_A_PROXY, to_orders, *options)
             process = ServiceProcess(name, self._url(name), setup.directory, *arguments, port=port)

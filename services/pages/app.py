@@ -27,7 +27,7 @@ from services.pages.visitor.visit import Backends, Site
 from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit
 from services.shared.private_files import renewed_secret
-from services.shared.serving.app import plain_app
+from services.shared.serving.app import METRICS, plain_app
 from services.shared.serving.background import beside
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
 from services.shared.telemetry import tracing
@@ -67,6 +67,8 @@ def checked_site(
     public_url: str,
     time_zone: str,
     console_url: str,
+    *,
+    has_cache: bool = True,
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
@@ -87,6 +89,7 @@ def checked_site(
         public_url=public_url.rstrip("/"),
         zone=zone,
         console_url=console_url,
+        has_cache=has_cache,
     )
 
 
@@ -110,8 +113,8 @@ def create_app(
     if extension is not None:
         site = replace(site, overrides=extension.overrides, test_cards=extension.test_cards)
         pages += extension.pages
-    backends = Backends(site)
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
+    backends = Backends(site, app[METRICS].registry)
     app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))
 
     async def running(_: web.Application) -> AsyncIterator[None]:

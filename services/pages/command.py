@@ -21,6 +21,10 @@ from services.shared.serving.serve import check_service_url, is_loopback, load_f
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
 @click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
+    "--cache/--no-cache", default=True,
+    help="Keep lists, product pages and legal texts in memory for a few seconds, and images for a few minutes.",
+)  # fmt: skip
+@click.option(
     "--extension", default="", metavar="MODULE:FUNCTION",
     help="Add pages and test cards to a shop that only this machine can reach. See services/pages/extension.py.",
 )  # fmt: skip
@@ -30,6 +34,7 @@ def main(
     public_url: str,
     time_zone: str,
     console_url: str,
+    cache: bool,
     extension: str,
     **options: Any,
 ) -> None:
@@ -50,7 +55,7 @@ def main(
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])
-    site = checked_site(users_url, orders_url, public_url, time_zone, console_url)
+    site = checked_site(users_url, orders_url, public_url, time_zone, console_url, has_cache=cache)
     if extension and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError(
             "--extension is only for trying the shop. It needs --host 127.0.0.1, and only one worker"

@@ -13,6 +13,7 @@ from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
+PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")
 _ROUNDS_MAX: Final = 4  # requests for one page. Only a filter on stock, or very many variants, need a second one
 _SORTS: Final = {
     Sort.RELEVANCE: N_("Best match"),

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import secrets
 from collections.abc import Iterable
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import jinja2
 from aiohttp import web
@@ -34,18 +35,41 @@ _SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()
 # its address, and a stranger's link can choose them. So a page with parameters is never compressed.
 _PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {
+    "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'self'; img-src 'self' data:; "
         "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
     ),
     "Referrer-Policy": "same-origin",  # the bank does not learn the address of the order
 }
+# The address of an image changes with its content. A CDN still asks again each hour, so that a deleted one disappears.
+IMAGE_CACHING: Final = "public, max-age=31536000, s-maxage=3600, immutable"
+# It stands around the name of a personal part while a shared page is made. No text can forge it: it never leaves this
+# process, and the text of a visitor cannot have a `<`.
+_MARK: Final = f"<{secrets.token_hex(16)}>"
+
+
+class SharedHtml(NamedTuple):
+    """A page as a visitor without a cookie gets it. `parts` has the start and the end of each personal part in it, with
+    the name and the arguments of its macro."""
+
+    anonymous: bytes
+    parts: tuple[tuple[int, int, list[str]], ...]
+
+    def for_visitor(self, visit: Visit) -> bytes:
+        """Return the page with the personal parts of this visitor."""
+        chunks, done = [], 0
+        for start, end, call in self.parts:
+            chunks += [self.anonymous[done:start], _render_part(visit, *call).encode()]
+            done = end
+        return b"".join([*chunks, self.anonymous[done:]])
 
 
 class View:
-    """A template with its values."""
+    """A template with its values. A shared page names its `canonical` address: the one to which the shop links."""
 
-    def __init__(self, template: str, **values: Any) -> None:
+    def __init__(self, template: str, *, canonical: str = "", **values: Any) -> None:
+        self.canonical = canonical
         self._template = template
         self._values = values
 
@@ -58,12 +82,38 @@ class View:
         page = template.render(self._values, visit=visit, reader=visit.reader, notice=notice)
         return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
 
+    def shared_html(self, visit: Visit) -> SharedHtml:
+        """Return the page for a visit that `Visit.for_everybody` has made."""
+        page, *others = self.html(visit).split(_MARK.encode())
+        parts = []
+        for marked, following in zip(others[::2], others[1::2], strict=True):
+            call = marked.decode().split(" ", 1)
+            part = _render_part(visit, *call).encode()
+            parts.append((len(page), len(page) + len(part), call))
+            page += part + following
+        return SharedHtml(page, tuple(parts))
+
     def response(self, visit: Visit, status: int = 200) -> web.Response:
-        body = self.html(visit)
-        response = web.Response(body=body, status=status, content_type="text/html", charset="utf-8", headers=_HEADERS)
-        if len(body) > _PLAIN_BYTES_MAX and not visit.request.query_string:
-            response.enable_compression()
-        return response
+        return html_response(visit.request, self.html(visit), status)
+
+
+def html_response(request: web.Request, body: bytes, status: int = 200) -> web.Response:
+    response = web.Response(body=body, status=status, headers=_HEADERS)
+    if len(body) > _PLAIN_BYTES_MAX and not request.query_string:
+        response.enable_compression()
+    return response
+
+
+def _personal(visit: Visit, *call: str) -> Markup:
+    """Return a personal part, or its placeholder if the page is made for everybody. `call` is the name of a macro in
+    `personal.html`, and at most one argument."""
+    return Markup(_MARK + " ".join(call) + _MARK) if visit.is_for_everybody else _render_part(visit, *call)  # noqa: S704
+
+
+def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
+    macros = _environment(visit.reader.language, visit.site.overrides).get_template("personal.html").module
+    part: Markup = getattr(macros, name)(visit, *arguments)
+    return part
 
 
 async def read_style(request: web.Request) -> web.Response:
@@ -105,6 +155,7 @@ def _environment(language: str, overrides: Path | None) -> jinja2.Environment:
         languages={code: language_name(code) for code in LANGUAGES},
         number_text=number_text,
         option_list=_option_list,
+        personal=_personal,
         plots=plots,
         waits=waits,
         wording=wording,

@@ -11,7 +11,8 @@ Each page has one address, which takes three kinds of request:
 - **GET with `Accept: text/event-stream`** sends the page again whenever `changes` yields (`live.py`).
 
 A form is accepted only with the token of the visitor's cookie, and only if the browser does not say that another site
-has sent it.
+has sent it. There is one exception, so that a visitor who only looks needs no cookie: the form of a shared page
+(`shared_pages.py`) may lack the token, if the browser says that our own page has sent it.
 
 **Typing is never lost**, and a page needs no code for that:
 
@@ -45,8 +46,9 @@ from services.contracts.catalogue.products import IMAGE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.live import Streams
 from services.pages.rendering import View, read_style
+from services.pages.shared_pages import SharedPages, Show
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.cookie import Cookies, Memory, needs_secure, sent_cookies
+from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, sent_cookies
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.localization import LANGUAGES
 from services.pages.visitor.sent_forms import SentForms
@@ -58,7 +60,6 @@ from services.shared.http.limits import Limit
 from services.shared.http.responses import NOTES
 from services.shared.problems import Problem
 
-Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
@@ -70,6 +71,7 @@ _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest descri
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
 _SIGN_IN_BYTES: Final = 4096  # the other fields of the form to sign in
+_READS: Final = ("GET", "HEAD")
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
 
 log = structlog.get_logger("services.pages")
@@ -85,16 +87,27 @@ class Who(Enum):
 
 
 class Page(Struct, frozen=True):
-    """One declaration. If `is_file` is true, the response is for caches, and never changes the cookie.
-    `upload_bytes_max` is for all files of a form together."""
+    """One declaration.
+
+    - `shared`: if the page is the same for all visitors, the names of the parameters that it reads. It is then cached.
+      Its `actions` must be harmless, because they need no token.
+    - `is_file`: the response is the same for all visitors and is no HTML. The cookie is neither read nor written.
+    - `upload_bytes_max`: for all files of a form together.
+    """
 
     path: str
     show: Show
     who: Who = Who.ANYONE
     actions: Mapping[str, Action] = {}
     changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
+    shared: tuple[str, ...] | None = None
     is_file: bool = False
     upload_bytes_max: int = IMAGE_BYTES_MAX
+
+    def __post_init__(self) -> None:
+        is_for_everybody = self.shared is not None or self.is_file
+        if is_for_everybody and (self.who is not Who.ANYONE or self.changes is not None):
+            raise ValueError(f"{self.path} is the same for all visitors, so it can have neither `who` nor `changes`")
 
 
 def redirect(address: str) -> web.Response:
@@ -115,6 +128,7 @@ class Router:
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
         self._sent = SentForms()
+        self._shared = SharedPages(site, backends)
         self._uploads = {True: 0, False: 0}  # by whether staff send them, so that strangers cannot take their places
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
@@ -125,21 +139,37 @@ class Router:
         return routes
 
     async def _serve(self, page: Page, request: web.Request) -> web.StreamResponse:
+        """Respond to a request. If the response does not depend on its sender, a hit needs no `Visit`."""
+        if not (page.is_file or (_is_shared(page, request) and not sent_cookies(request))):
+            return await self._serve_visitor(page, request)
+        try:
+            self._check_request(request, _READS)
+            if page.is_file:
+                return await self._shared.file(page.show, page.shared or (), request)
+            if self._limit is not None:
+                self._limit.take(counted_client(request))
+            return await self._shared.anonymous(page.show, page.shared or (), request)
+        except Exception as error:
+            visit = Visit(request, self._site, self._backends, None)
+            return _failure(visit, _refusal_of(error, visit))
+
+    async def _serve_visitor(self, page: Page, request: web.Request) -> web.StreamResponse:
         is_secure = needs_secure(request, self._site.public_url)
-        memory = self._cookies.read(request, is_secure=is_secure)
-        before = msgspec.msgpack.encode(memory)
-        visit = Visit(request, self._site, self._backends, memory or Memory())
+        visit = Visit(request, self._site, self._backends, self._cookies.read(request, is_secure=is_secure))
+        visit.is_anonymous = page.shared is not None and not visit.has_cookie
+        before = msgspec.msgpack.encode(visit.memory)
 
         def remember(response: web.StreamResponse) -> None:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
-            may_write = not page.is_file and (memory is not None or request.method != "POST" or _is_from_us(visit))
-            if may_write and msgspec.msgpack.encode(visit.memory) != before:
+            may_write = visit.has_cookie or request.method != "POST" or _is_from_us(visit)
+            needs_cookie = visit.has_issued_token and not visit.has_cookie
+            if may_write and (needs_cookie or msgspec.msgpack.encode(visit.memory) != before):
                 self._cookies.write(response, visit.memory, is_secure=is_secure, sent=sent_cookies(request))
 
         response: web.StreamResponse
         try:
             await self._admit(page, visit)
-            if not page.is_file and visit.token_expires_soon and await visit.renew(is_optional=True):
+            if visit.token_expires_soon and await visit.renew(is_optional=True):
                 # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
                 # and not with a page that may be slow. Then it sends the same request again.
                 response = web.Response(status=307, headers={"Location": visit.link()})
@@ -155,15 +185,16 @@ class Router:
         remember(response)
         return response
 
-    async def _admit(self, page: Page, visit: Visit) -> None:
-        """Check the request, and read its form. Raises `Refusal` or `Problem`."""
-        request = visit.request
-        if request.method not in ("GET", "HEAD", "POST"):
+    def _check_request(self, request: web.Request, methods: tuple[str, ...]) -> None:
+        if request.method not in methods:
             raise Refusal("method_not_allowed", 405)
         if self._check is not None:
             self._check(request)
-        if page.is_file:
-            return
+
+    async def _admit(self, page: Page, visit: Visit) -> None:
+        """Check the request, and read its form. Raises `Refusal` or `Problem`."""
+        request = visit.request
+        self._check_request(request, (*_READS, "POST"))
         try:
             if self._limit is not None:
                 self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
@@ -175,6 +206,9 @@ class Router:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
+        # Staff see their edits at once. A notice, and the note on an unpaid order, are no personal parts of a page.
+        if _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order):
+            return await self._shared.personal(page.show, page.shared or (), visit)
         # Only the pages that emails link to: a provider may add a `token` of its own when it sends the customer back.
         path = visit.request.path.removesuffix("/documents")
         is_link = page.who is Who.BUYER and path == f"/orders/{visit.part('id')}"
@@ -186,10 +220,7 @@ class Router:
         except Refusal as refusal:
             if refusal.code not in _TOKEN_REFUSED or visit.user is None:
                 raise
-        if page.is_file:
-            visit.set_user(None)
-        else:
-            await visit.renew()  # the token has expired, the session was revoked, or the signing key was dropped
+        await visit.renew()  # the token has expired, the session was revoked, or the signing key was dropped
         return await _run(page, visit)
 
     async def _read_form(self, page: Page, visit: Visit) -> None:
@@ -208,7 +239,8 @@ class Router:
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
             raise Refusal("malformed_request", 400) from None
         has_token = hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode())
-        if not has_token and not self._sent.has_replaced_token(visit):
+        needs_no_token = page.shared is not None and "form_token" not in visit.form and not visit.is_plain_http
+        if not (has_token or (needs_no_token and _is_from_us(visit)) or self._sent.has_replaced_token(visit)):
             browser = visit.text("author").partition(":")[0]
             if not (_is_from_us(visit) or hmac.compare_digest(browser.encode(), visit.memory.browser.encode())):
                 visit.form = {}
@@ -253,6 +285,13 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
     while len(content) <= bytes_max and not part.at_eof():
         content += await part.read_chunk(BODY_BYTES_MAX)
     return bytes(content)
+
+
+def _is_shared(page: Page, request: web.Request) -> bool:
+    """Return whether a request reads a shared page. One that chooses a language sets the cookie instead, and one over
+    plain http gets a warning."""
+    is_read = page.shared is not None and request.method in _READS
+    return is_read and "lang" not in request.query and not is_plain_http(request)
 
 
 def _is_from_us(visit: Visit) -> bool:

@@ -56,7 +56,7 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 
 async def read_countries(visit: Visit) -> CountriesBody:
-    return await visit.orders.get("/v1/countries", CountriesBody)
+    return await visit.setting("/v1/countries", CountriesBody)
 
 
 def served_with(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
@@ -106,6 +106,8 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
 
 
 async def show_cart(visit: Visit) -> View:
+    if visit.parameter("first") and not visit.has_cookie:  # the browser has refused the cookie that `add` has set
+        visit.refusal = Refusal("no_cookie", 403)
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
     return View("shop/cart.html", cart=cart, countries=countries, served=served_with(cart, countries), unpaid=unpaid)
 
@@ -121,7 +123,7 @@ async def add(visit: Visit) -> str:
         raise wrong_field("quantity", "invalid_value")
     await _set_lines(visit, cart, {product.sku: _held(cart or quote).get(product.sku, 0) + more})
     visit.say(N_("The product is in your cart."))
-    return "/cart"
+    return "/cart" if visit.has_cookie else "/cart?first=1"
 
 
 async def refill(visit: Visit) -> str:
@@ -170,7 +172,7 @@ async def _set_lines(
         visit.memory.guest_cart, visit.memory.cart_units = lines, sum(lines.values())
         return None
     if cart is None:
-        key = visit.header_value("key") if visit.form else visit.new_key()
+        key = visit.header_value("key") if "key" in visit.form else visit.new_key()
         cart = (await visit.orders.send("POST", "/v1/carts", headers={"Idempotency-Key": key})).decoded(CartBody)
     body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
     cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body)).decoded(CartBody)

@@ -7,6 +7,7 @@ from typing import Final
 
 from services.contracts.catalogue.products import SkuBody
 from services.contracts.invoices import Invoicing
+from services.contracts.states import OrderState
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -30,6 +31,8 @@ _IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have 
 
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit)
+    if view.order.id == visit.memory.last_order and view.order.state is not OrderState.PENDING_PAYMENT:
+        visit.memory.last_order = 0
     paths = (sku_path(line.sku) for line in view.order.lines[:_IMAGES_MAX])
     found = await asyncio.gather(*(visit.orders.find(path, SkuBody) for path in paths))
     images = {sold.sku: sold.picture for sold in found if sold is not None}

@@ -6,7 +6,6 @@ the variant that its button puts into the cart, also without JavaScript.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -17,7 +16,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
-from services.pages.rendering import View
+from services.pages.rendering import IMAGE_CACHING, View
 from services.pages.routing import Page, redirect
 from services.pages.shop import cart
 from services.pages.shop.paying import unpaid_order
@@ -52,15 +51,13 @@ def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> li
 
 async def read_categories(visit: Visit) -> list[CategoryBody]:
     """Return all categories, each one after its parent. Raises `Refusal`."""
-    return (await visit.orders.get("/v1/categories", paging.Page[CategoryBody])).data
+    return (await visit.setting("/v1/categories", paging.Page[CategoryBody])).data
 
 
 async def show_product(visit: Visit) -> View:
     """Show the product with this handle. If there is none, try it as a SKU: people type these from a label."""
     handle = visit.part("handle").encode(errors="replace").decode()  # an address may have bytes that are not UTF-8
-    product, countries = await asyncio.gather(
-        visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
-    )
+    product = await visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody)
     wanted = visit.text("sku") or visit.parameter("sku")
     if product is None:
         sold = await cart.read_sku(visit, handle)
@@ -75,6 +72,7 @@ async def show_product(visit: Visit) -> View:
     shown = visit.parameter("image") or chosen.picture
     return View(
         "shop/product.html",
+        canonical=f"/products/{escaped(product.handle)}",
         product=product,
         variant=chosen,
         is_gone=wanted not in ("", chosen.sku),
@@ -83,7 +81,7 @@ async def show_product(visit: Visit) -> View:
         category_path=await _category_path(visit, product),
         description=_cleaned(product.description),
         unpaid=unpaid if has_last_unit else None,
-        countries=countries,
+        countries=await cart.read_countries(visit),
     )
 
 
@@ -110,15 +108,19 @@ async def show_variant(visit: Visit) -> web.Response:
 
 
 async def read_image(visit: Visit) -> web.Response:
-    """Pass an image on from the order service, with its header for caches."""
+    """Pass an image on from the order service."""
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
-    headers = {"Cache-Control": reply.headers.get("Cache-Control", "no-store")}
     # Never pass on the type. Somebody who has taken over the order service could send a page with a script.
-    return web.Response(body=reply.body, content_type="image/webp", headers=headers)
+    return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": IMAGE_CACHING})
 
 
 PAGES: Final = [
-    Page(f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}", show_product, actions={"add": cart.add}),
+    Page(
+        f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}",
+        show_product,
+        actions={"add": cart.add},
+        shared=("sku", "image"),
+    ),
     Page("/variant", show_variant),
     Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_image, is_file=True),
 ]

@@ -51,7 +51,7 @@ class Reader:
 
     def __init__(self, accept_language: str, chosen: str, zone: tzinfo | None, overrides: Path | None = None) -> None:
         """`accept_language` is the browser's header. `chosen` is the language that the reader has chosen, or empty."""
-        self.language, self._locale = _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen)
+        self.language, self._locale = negotiate(accept_language, chosen)
         self._zone = zone
         self._overrides = overrides
 
@@ -190,9 +190,13 @@ def language_name(language: str) -> str:
     return Locale(language).get_display_name() or language
 
 
+def negotiate(accept_language: str, chosen: str) -> tuple[str, Locale]:
+    """Return the language of the texts, and the locale of the formats."""
+    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen)
+
+
 @lru_cache(256)  # most browsers send one of a few headers
 def _negotiate(accept_language: str, chosen: str) -> tuple[str, Locale]:
-    """Return the language of the texts, and the locale of the formats."""
     tags = [found for part in accept_language.split(",") if (found := _TAG.fullmatch(part)) and float(found[2] or 1)]
     wanted = [locale for tag in sorted(tags, key=lambda tag: -float(tag[2] or 1)) if (locale := _locale(tag[1]))]
     spoken = next((locale.language for locale in wanted if locale.language in LANGUAGES), "en")

@@ -77,6 +77,7 @@ class SentForms:
 
 
 def _name_of(visit: Visit) -> bytes:
-    """Return a hash of the form. The form has the visitor's token, so nobody else can send the same one."""
-    path = visit.request.raw_path.encode(errors="replace")
-    return hashlib.sha256(msgspec.msgpack.encode([path, visit.form, visit.uploads])).digest()
+    """Return a hash of the form and the visitor's token, so that nobody else gets the same one. The form of a shared
+    page may lack the token. Then it is that of the cookie which the browser has, or gets with the response."""
+    path, token = visit.request.raw_path.encode(errors="replace"), visit.text("form_token") or visit.memory.form_token
+    return hashlib.sha256(msgspec.msgpack.encode([path, token, visit.form, visit.uploads])).digest()

@@ -15,10 +15,12 @@ from typing import Any, Final, TypeVar
 
 from aiohttp import web
 from msgspec import Struct
+from prometheus_client import CollectorRegistry, Counter
 
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
 from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
+from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.cookie import Memory, SignedIn, is_plain_http
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.renewals import Renewals
@@ -32,6 +34,9 @@ T = TypeVar("T")
 
 # A page waits this long for a response that it can do without. An election in the store takes about half of it.
 OPTIONAL_WITHIN_S: Final = 2.0
+# A list or a product page is cached this long. It may show a price or a stock that is as old, but a cart never does.
+SHARED_TTL_S: Final = 5
+_SETTINGS_BYTES: Final = 64 * 2**20  # there are two settings, and the largest tree of categories has to be cached too
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes. It cannot be `..`
@@ -61,6 +66,7 @@ class Site(Struct, frozen=True, kw_only=True):
     - `overrides`: a directory whose `templates/` and `locale/` take precedence over ours. There, `original/NAME` is our
       template.
     - `test_cards`: the providers that move no real money, each with the cards that the checkout offers for it.
+    - `has_cache`: if it is false, each page and each image is read from the order service.
     """
 
     users_url: str
@@ -71,25 +77,39 @@ class Site(Struct, frozen=True, kw_only=True):
     console_url: str = ""
     overrides: Path | None = None
     test_cards: Mapping[str, Sequence[TestCard]] = {}
+    has_cache: bool = True
 
 
 class Backends:
     """The part of the calls that all visits of a process share."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, registry: CollectorRegistry) -> None:
         self.users = Backend("users", site.users_url)
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
         self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
+        self._has_cache = site.has_cache
+        self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
+        self.settings: Cache[Any] = self.new_cache("settings", SHARED_TTL_S, _SETTINGS_BYTES)
+
+    def new_cache(self, name: str, ttl_s: float, region_bytes: int) -> Cache[Any]:
+        """Return a cache for values from the order service. `name` is its label in the metrics."""
+        return Cache(name, ttl_s if self._has_cache else 0, region_bytes, self.orders, self._lookups)
 
 
 class Visit:
     """One request. Templates know it as `visit`. If a form was refused, `form` still has what the visitor typed."""
 
-    def __init__(self, request: web.Request, site: Site, backends: Backends, memory: Memory) -> None:
+    def __init__(self, request: web.Request, site: Site, backends: Backends, memory: Memory | None) -> None:
+        """`memory` is None if the browser has sent no valid cookie."""
         self.request = request
         self.site = site
-        self.memory = memory
+        self.has_cookie = memory is not None
+        self.memory = memory = memory or Memory()
+        self.is_anonymous = False
+        """Whether this is a visitor without a cookie on a shared page. Then its forms have no token."""
+        self.is_for_everybody = False
+        self.has_issued_token = False
         self.reader = Reader(request.headers.get("Accept-Language", ""), memory.language, site.zone, site.overrides)
         self.form: dict[str, str] = {}
         self.uploads: list[bytes] = []
@@ -101,6 +121,7 @@ class Visit:
         """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
         self._renewals = backends.renewals
+        self._settings = backends.settings
         self.is_stream = False
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
@@ -110,6 +131,30 @@ class Visit:
         self.orders = Service(backends.orders, self._headers_for_orders)
         self.services = (self.orders, self.users)
         self.set_user(memory.user)
+
+    @classmethod
+    def for_everybody(
+        cls, request: web.Request, site: Site, backends: Backends, query: Sequence[tuple[str, str]], language: str
+    ) -> Visit:
+        """Return the visit for which a shared page is made. It has only the path, this query and the reader's locale.
+        Its calls have no token, but still name the visitor's address, for the rate limit of the order service."""
+        notes = request[NOTES]
+        caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
+        notes.caller_id = caller_id
+        address = request.rel_url.with_query(query)
+        visit.request = request.clone(method="GET", rel_url=address, headers={}, scheme="https", host="", remote="")
+        visit.has_cookie, visit.is_anonymous, visit.is_for_everybody = False, True, True
+        return visit
+
+    async def setting(self, path: str, kind: type[T]) -> T:
+        """Return a resource of the order service that many pages need. Only a page for everybody gets it from the
+        cache. Raises `Refusal`."""
+
+        async def read() -> Entry[T]:
+            reply = await self.orders.send("GET", path)
+            return Entry(reply.decoded(kind), len(reply.body), Region.CANONICAL)
+
+        return (await self._settings.get(path, read)) if self.is_for_everybody else (await read()).value
 
     @property
     def shop(self) -> ShopBody:
@@ -246,6 +291,11 @@ class Visit:
         return own_address(str(self.request.rel_url.with_query(query)))
 
     # --- the form -----------------------------------------------------------------------------------------------------
+
+    def issue_form_token(self) -> str:
+        """Return the token for a form. If the browser has no cookie yet, the response sets one."""
+        self.has_issued_token = True
+        return self.memory.form_token
 
     @property
     def author(self) -> str:

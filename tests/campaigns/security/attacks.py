@@ -251,7 +251,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
         "services/users/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
     ),
+    "shared-cache": (
+        "services/pages/test_cache.py::test_nothing_of_one_visitor_reaches_another_at_any_cached_address",
+        "services/pages/test_cache.py::test_no_text_can_forge_a_personal_part",
+        "services/pages/test_cache.py::test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memory",
+    ),
     "foreign-form": (
+        "services/pages/test_cache.py::test_the_first_add_to_cart_needs_the_origin_headers_of_our_own_page",
         "services/pages/test_safety.py::test_another_site_cannot_send_a_form",
         "services/pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
     ),

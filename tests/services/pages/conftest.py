@@ -41,7 +41,9 @@ class Pages:
         self._numbers = itertools.count(1)
 
     async def serve(self, open_extension: Any = None, store: kvstore.Client | None = None, **settings: Any) -> None:
-        """Start another process of the pages. New visitors come to this one."""
+        """Start another process of the pages. New visitors come to this one. It has no cache unless `settings` ask
+        for one, so that a test sees its changes at once."""
+        settings.setdefault("has_cache", False)
         urls = {
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
         }

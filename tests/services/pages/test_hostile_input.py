@@ -189,7 +189,7 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
     own_order = customer.url.path
     await customer.put_into_cart("pot")
     for visitor, addresses in (
-        (await pages.guest(), "/ /products/cup /cart /sign-in /register /recovery /pictures/cup/small"),
+        (await pages.guest(), "/sign-in / /products/cup /cart /register /recovery /pictures/cup/small"),
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
         (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/variant?sku=cup "
          "/staff/new-product /staff/categories /staff/prices /staff/coupons /staff/invoices "

@@ -43,7 +43,7 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
     for number in range(3):
         await stranger.request("POST", stranger.url, data={**fields, "other": number}, allow_redirects=False)
 
-    guest = await (await pages.guest()).open("/products/cup")
+    guest = await (await (await pages.guest()).open("/sign-in")).open("/products/cup")
     address, fields = guest.url, guest.fields("add", {"quantity": 1})
     for _ in range(2):
         await guest.request("POST", address, data=fields)

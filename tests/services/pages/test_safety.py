@@ -31,7 +31,7 @@ SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
     victim, thief = await pages.customer(), await pages.guest()
     good = (await victim.open("/products/cup")).fields("add")
-    stolen = (await thief.open("/products/cup")).fields("add")
+    stolen = (await (await thief.put_into_cart("cup")).open("/products/cup")).fields("add")
     url = victim.url
     for fields, site in ((stolen, "same-origin"), ({**good, "form_token": "é"}, "none"), (good, "same-site")):
         assert (await victim.request("POST", url, data=fields, headers={"Sec-Fetch-Site": site})).status == 403
@@ -124,7 +124,7 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     assert customer.text(".count") == "1"
 
     await pages.serve(public_url="https://shop.example.com")
-    async with aiohttp.request("GET", pages.server.make_url("/")) as response:
+    async with aiohttp.request("GET", pages.server.make_url("/sign-in")) as response:
         assert response.cookies["__Host-shop"]["secure"]
 
 
@@ -148,15 +148,17 @@ async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
     url = pages.server.make_url("/products/cup")
     async with aiohttp.ClientSession(headers=headers, cookie_jar=aiohttp.DummyCookieJar()) as session:
         browser = await Visitor(session, url).open()
-        assert browser.headers is not None
         assert ("not encrypted" in browser.text()) == is_warned
-        cookie = {"Cookie": browser.headers["Set-Cookie"].partition(";")[0]}
-        async with session.post(url, data=browser.fields("add"), headers=cookie, allow_redirects=False) as added:
+        async with session.get(url.with_path("/sign-in")) as first:
+            cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
+        fields = (await browser.open(**cookie)).fields("add")
+        async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
             assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "also that of the cart"
         if is_warned:
             origin = {"Origin": f"http://{headers['Host']}"}
             await pages.serve()
-            await browser.request("POST", pages.server.make_url(url.path), data=browser.fields("add"), headers=origin)
+            fields = (await browser.open()).fields("add")
+            await browser.request("POST", pages.server.make_url(url.path), data=fields, headers=origin)
             assert (browser.status, "not encrypted" in browser.text("#refusal")) == (403, True)
 
 

@@ -60,7 +60,8 @@ class Visitor:
 
     async def submit(self, form_id: str, typed: Mapping[str, object] = {}, status: int = 200) -> Visitor:
         target = self.url.join(URL(str(self._form(form_id).get("action", ""))))
-        await self.request("POST", target, data=self.fields(form_id, typed))
+        origin = {"Origin": str(self.url.origin())}
+        await self.request("POST", target, data=self.fields(form_id, typed), headers=origin)
         assert self.status == status, self.text()
         return self
 

@@ -1,0 +1,98 @@
+"""Makes and caches the pages and files that are the same for all visitors: those declared with `shared`.
+
+Such a page is made for nobody (`Visit.for_everybody`): its `show` and its template get no cookie, no token, no header,
+and only the declared parameters. So they cannot put anything of a visitor into the cache. The personal parts of the
+page (`templates/personal.html`) are added for each response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
+
+from aiohttp import web
+from multidict import CIMultiDict, CIMultiDictProxy
+
+from services.pages.rendering import SharedHtml, View, html_response
+from services.pages.visitor.cache import Cache, Entry, Region
+from services.pages.visitor.localization import negotiate
+from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
+
+Show = Callable[[Visit], Awaitable[View | web.Response]]
+Query = tuple[tuple[str, str], ...]
+
+# A list has some 15 KB and a product 6 KB. That is room for about as many pages as a process can make in their TTL.
+_PAGE_REGION_BYTES: Final = 32 * 2**20
+_FILE_REGION_BYTES: Final = 128 * 2**20  # the small and the large image of about 1,000 products with photos
+_FILE_TTL_S: Final = 300  # a file never changes, so this is only how long it is served after its deletion
+# A browser asks each time, because the next page may have a cart.
+_FOR_A_CDN: Final = {
+    "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
+    "Vary": "Cookie, Accept-Language, Accept-Encoding",
+}
+
+
+class _File(NamedTuple):
+    body: bytes
+    headers: CIMultiDictProxy[str]
+
+
+class SharedPages:
+    """Make one per process. In all methods, `show` and `names` are the `show` and `shared` of a `Page`. They raise
+    `Refusal`."""
+
+    def __init__(self, site: Site, backends: Backends) -> None:
+        self._site = site
+        self._backends = backends
+        self._pages: Cache[SharedHtml] = backends.new_cache("pages", SHARED_TTL_S, _PAGE_REGION_BYTES)
+        self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
+
+    async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
+        """Return a page for a visitor without a cookie. A CDN may keep it."""
+        response = html_response(request, (await self._html(show, names, request, "")).anonymous)
+        if self._site.has_cache:
+            response.headers.update(_FOR_A_CDN)
+        return response
+
+    async def personal(self, show: Show, names: Sequence[str], visit: Visit) -> web.Response:
+        """Return a page with the personal parts of a visitor."""
+        html = await self._html(show, names, visit.request, visit.memory.language)
+        return html_response(visit.request, html.for_visitor(visit))
+
+    async def file(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
+        """Return a file. It is cached only if its response says that it is immutable."""
+        query = _query(request, names)
+
+        async def make() -> Entry[_File]:
+            made = await show(Visit.for_everybody(request, self._site, self._backends, query, ""))
+            assert isinstance(made, web.Response), "a file has no template"
+            file = _File(
+                made.body if isinstance(made.body, bytes) else b"", CIMultiDictProxy(CIMultiDict(made.headers))
+            )
+            is_immutable = "immutable" in made.headers.get("Cache-Control", "")
+            return Entry(file, len(file.body), Region.CANONICAL if is_immutable else None)
+
+        file = await self._files.get((request.path, query), make)
+        return web.Response(body=file.body, headers=file.headers)
+
+    async def _html(self, show: Show, names: Sequence[str], request: web.Request, language: str) -> SharedHtml:
+        query = _query(request, names)
+
+        async def make() -> Entry[SharedHtml]:
+            visit = Visit.for_everybody(request, self._site, self._backends, query, language)
+            view = await show(visit)
+            assert isinstance(view, View), "a shared page does not redirect"
+            html, address = view.shared_html(visit), str(visit.request.rel_url)
+            region = Region.CANONICAL if address == view.canonical else Region.OTHER
+            size_bytes = len(html.anonymous) + 4 * len(address)  # a character of the key has up to four bytes
+            return Entry(html, size_bytes, None if visit.unavailable else region)
+
+        reader = negotiate(request.headers.get("Accept-Language", ""), language)
+        return await self._pages.get((request.rel_url.raw_path, query, reader), make)
+
+
+def _query(request: web.Request, names: Sequence[str]) -> Query:
+    """Return the parameters that a page reads. Others, such as those of an advertisement, make no new entry."""
+    if not (names and request.rel_url.raw_query_string):
+        return ()
+    return tuple((name, value) for name in names if (value := request.query.get(name, "").strip()))

@@ -1,0 +1,97 @@
+"""An in-memory cache for values that come from the order service, and are the same for all visitors.
+
+- **Entries only expire.** Nothing invalidates them, so a second process, an import and a restore need no message.
+- **Concurrent misses of one key make its value once.** An error is never cached.
+- **A stranger can invent any number of keys**, such as searches. These have a region of their own, so they evict only
+  each other. Each region has a limit in bytes, and evicts its least recently used entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Hashable
+from enum import Enum, auto
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from cachetools import TTLCache
+from prometheus_client import Counter
+
+from services.pages.visitor.backend import Backend, Refusal
+
+T = TypeVar("T")
+
+_OVERHEAD_BYTES: Final = 1000  # of the Python objects around a value
+_ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region is not cached: it would evict too many
+
+
+class Region(Enum):
+    """`CANONICAL` is for keys whose number only staff can raise, and `OTHER` for all others."""
+
+    CANONICAL = auto()
+    OTHER = auto()
+
+
+class Entry(NamedTuple, Generic[T]):
+    """A value with the size of itself and its key. If `region` is None, it is not cached."""
+
+    value: T
+    size_bytes: int
+    region: Region | None
+
+
+class Cache(Generic[T]):
+    """Keeps values for `ttl_s`, or not at all if it is 0. Each region has at most `region_bytes`. `source` is the
+    service from which the values come. `lookups` has the labels `cache` and `result`."""
+
+    def __init__(self, name: str, ttl_s: float, region_bytes: int, source: Backend, lookups: Counter) -> None:
+        self._ttl_s = ttl_s
+        self._source = source
+        self._regions: dict[Region, TTLCache[Hashable, Entry[T]]] = {
+            region: TTLCache(region_bytes, ttl_s, time.monotonic, _size_of) for region in Region
+        }
+        # Each belongs to a request in flight. The result is None if the waiting requests have to try for themselves.
+        self._making: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
+        self._hits, self._misses = lookups.labels(name, "hit"), lookups.labels(name, "miss")
+
+    async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
+        """Return the cached value, or the one that `make` returns. Raises `Refusal`, and whatever `make` raises."""
+        for entries in self._regions.values():
+            try:
+                entry = entries[key]
+            except KeyError:
+                continue
+            self._hits.inc()
+            return entry.value
+        if key in self._making:
+            with self._source.calling(object()):  # if the service hangs, only some requests may wait for it
+                made = await asyncio.shield(self._making[key])
+            if isinstance(made, Refusal):
+                raise Refusal(made.code, made.status, is_passing=True)
+            if made is not None:
+                self._hits.inc()
+                return made.value
+        self._misses.inc()
+        if key in self._making or not self._ttl_s:
+            return (await make()).value
+        return await self._fill(key, make)
+
+    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
+        future = self._making[key] = asyncio.get_running_loop().create_future()
+        made: Entry[T] | Refusal | None = None
+        try:
+            made = entry = await make()
+        except Refusal as refusal:
+            if refusal.is_passing:  # any other may concern only this visitor, such as a rate limit
+                made = refusal
+            raise
+        finally:
+            del self._making[key]
+            future.set_result(made)
+        if entry.region is not None and _size_of(entry) * _ENTRIES_MIN <= self._regions[entry.region].maxsize:
+            self._regions[entry.region][key] = entry
+        return entry.value
+
+
+def _size_of(entry: Entry[T]) -> int:
+    return entry.size_bytes + _OVERHEAD_BYTES

@@ -1,0 +1,245 @@
+"""The cache of shared pages and files: what it saves, how old it gets, and what neither visitors nor strangers can do
+to each other through it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlencode
+
+import aiohttp
+import pytest
+from yarl import URL
+
+from services.contracts.shop import logo_hash
+from services.pages import app, rendering, shared_pages
+from services.pages.visitor import cache
+from services.pages.visitor.backend import Backend, Refusal, Reply, Service
+from services.pages.visitor.visit import SHARED_TTL_S
+from services.shared.auth.tokens import Role
+from services.shared.serving.app import METRICS
+from tests.services.orders.catalogue.test_images import RED, give, plain, saved, show
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.patience import until
+from tests.support.shop.shop import PASSWORD
+
+
+class Cached:
+    """Controls pages with a cache. Its clock stands at `now_s`. `calls` are the paths that they have asked a service
+    for. The calls wait while `goes_on` is not set, and each of `refusals` is raised once."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.calls: list[str] = []
+        self.refusals: list[Refusal] = []
+        self.goes_on = asyncio.Event()
+        self.goes_on.set()
+
+
+@pytest.fixture
+async def cached(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Cached:
+    made, send = Cached(), Service.send
+
+    async def noting(self: Service, method: str, path: str, *body: Any, **more: Any) -> Reply:
+        made.calls.append(path)
+        await made.goes_on.wait()
+        if made.refusals:
+            raise made.refusals.pop()
+        return await send(self, method, path, *body, **more)
+
+    monkeypatch.setattr(Service, "send", noting)
+    monkeypatch.setattr(cache, "time", SimpleNamespace(monotonic=lambda: made.now_s))
+    await pages.serve(has_cache=True)
+    return made
+
+
+async def fetched(visitor: Visitor, address: str, **headers: str) -> tuple[int, bytes, Any]:
+    url = URL(f"{visitor.url.origin()}{address}", encoded=True)
+    async with visitor.session.get(url, headers=headers) as response:
+        return response.status, await response.read(), response.headers
+
+
+def cached_addresses(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
+    """Yield the address of each cached page, also with each of its parameters, and whether it is a file."""
+    for page in (page for part in app._PARTS for page in part.PAGES if page.shared is not None or page.is_file):
+        path = re.sub(r"\{(\w+)[^{}]*(\{[^}]*\})?\}", lambda found: values[found[1]], page.path)
+        queries = [f"?{urlencode({name: values[name]})}" for name in page.shared or ()]
+        for query in queries or [""] if page.is_file else ["", *queries]:
+            yield path + query, page.is_file
+
+
+async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(pages: Pages, cached: Cached) -> None:
+    shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
+    image = await give(shop, pages.paid.staff, RED)
+    form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
+    form.add_field("logo", saved(plain(RED)), filename="logo.png")
+    await admin.request("POST", admin.url, data=form)
+    category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
+    values = {
+        "handle": "a-cup", "sku": "cup", "image": image, "hash": image, "size": "small", "q": "cup",
+        "category": str(category["id"]), "currency": "EUR", "min_price": "1", "max_price": "99", "sort": "price",
+        "starting_after": (await pages.paid.get("/v1/products?limit=1"))["next_cursor"],
+        "v": logo_hash(await (await shop.orders.get("/v1/shop/logo")).read()),
+    }
+    ada, bob = await (await pages.customer()).put_into_cart("cup", 7), await (await pages.guest()).put_into_cart("pot")
+    own = {id(one): [one.fields("update")[name].encode() for name in ("form_token", "author")] for one in (ada, bob)}
+    nobody = await pages.guest()
+    hostile = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
+    for address, is_file in cached_addresses(values):
+        await fetched(admin, address)
+        cached.now_s += 3600
+        _, expected, headers = await fetched(nobody, address)
+        assert "public" in headers["Cache-Control"], address
+        assert is_file or headers["Vary"].startswith("Cookie, Accept-Language"), address
+        assert not re.search(rb'form_token|name="key"|class="count"|/account|/staff', expected), address
+        cached.now_s += 3600
+        await fetched(admin, address)
+        await fetched(ada, f"{address}{'&' if '?' in address else '?'}utm_source=evil.example", **hostile)
+        cached.calls.clear()
+        assert (await fetched(nobody, address))[:2] == (200, expected), address
+        for visitor, other, count in ((bob, ada, b"1"), (ada, bob, b"7")):
+            _, body, headers = await fetched(visitor, address)
+            assert "Set-Cookie" not in headers, address
+            if is_file:
+                assert body == expected, address
+                continue
+            assert headers["Cache-Control"] == "no-store", address
+            assert re.findall(rb'class="count">(\d+)<', body) == [count], address
+            assert (b'href="/account"' in body) == (visitor is ada), address
+            assert not [secret for secret in own[id(other)] if secret in body], address
+            assert set(re.findall(rb'name="form_token" value="([^"]*)', body)) <= {own[id(visitor)][0]}, address
+        assert cached.calls == [], f"{address} was not cached"
+    assert not list(nobody.session.cookie_jar)
+
+
+async def test_each_language_and_each_locale_has_its_own_page(pages: Pages, cached: Cached) -> None:
+    chinese = await (await pages.guest()).open("/products/a-cup?lang=zh")
+    english, german = await pages.guest(), await pages.guest(**{"Accept-Language": "de"})
+    assert [(await one.open("/products/a-cup")).text(".price") for one in (english, german)] == ["€12.50", "12,50 €"]
+    assert [(await one.open()).page.select("html")[0]["lang"] for one in (english, chinese)] == ["en", "zh"]
+
+
+async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -> None:
+    forged = f"{rendering._MARK}tokens add{rendering._MARK}"  # even with the secret
+    product = {"name": forged, "description": forged, "price": 1, "currency": "EUR"}
+    await pages.paid.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid.staff.headers)
+    guest = await (await pages.guest()).put_into_cart("pot")
+    for address, forms in (("/products/cup", 1), (f"/?{urlencode({'q': forged})}", 0)):
+        await guest.open(address)
+        assert (forged in guest.text("h1"), guest.html.count("form_token")) == (True, forms)
+        assert rendering._MARK not in guest.html
+
+
+async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached: Cached) -> None:
+    shop, owner = pages.paid.shop, pages.paid.staff
+    image = f"/pictures/{await give(shop, owner, RED)}/small"
+    guest, staff = await (await pages.guest()).open("/products/a-cup"), await pages.staff()
+    assert (await fetched(guest, image))[0] == 200
+    await show(shop, owner, [])
+    await shop.stock(owner, "cup", 0, price=1300)
+    assert [(await one.open("/products/a-cup")).text(".price") for one in (guest, staff)] == ["€12.50", "€13.00"]
+    assert (await guest.submit("add")).text(".total") == "Total €13.00"
+    await guest.open("/checkout")
+    await shop.stock(owner, "cup", 0, price=1400)
+    await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}, 409)
+    assert (guest.text(".summary .total"), await pages.paid.charges()) == ("Total €14.00", [])
+    await (await guest.submit("order")).waits_for("Paid €14.00", "#sums")
+    assert (await guest.open("/products/a-cup")).text(".price") == "€12.50", "a buyer gets the cached page again"
+
+    product = {"name": "A cup", "price": 1, "currency": "EUR", "is_active": False}
+    await shop.orders.put("/v1/products/cup", json=product, headers=owner.headers)
+    await guest.submit("add", status=404)
+    cached.now_s += SHARED_TTL_S
+    assert [(await fetched(guest, address))[0] for address in ("/products/a-cup", image)] == [404, 200]
+    cached.now_s += shared_pages._FILE_TTL_S
+    assert (await fetched(guest, image))[0] == 404
+
+
+async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
+    pages: Pages, cached: Cached, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guest, waiting, calling = await pages.guest(), list[object](), Backend.calling
+    monkeypatch.setattr(Backend, "calling", lambda self, visit: waiting.append(visit) or calling(self, visit))
+
+    async def statuses(address: str, *refusals: Refusal) -> list[int]:
+        cached.goes_on.clear()
+        cached.calls[:], cached.refusals[:], waiting[:] = [], refusals, []
+        requests = asyncio.gather(*(fetched(guest, address) for _ in range(4)))
+        await until(lambda: len(waiting) == 3)
+        cached.goes_on.set()
+        responses = await requests
+        assert all(("public" in headers["Cache-Control"]) == (status == 200) for status, _, headers in responses)
+        return sorted(status for status, _, _ in responses)
+
+    assert await statuses("/", Refusal("orders_unavailable", 503, is_passing=True)) == [503] * 4
+    assert (await statuses("/"), cached.calls) == ([200] * 4, ["/v1/products", "/v1/countries"])
+    assert (await statuses("/products/a-cup"), cached.calls) == ([200] * 4, ["/v1/catalogue/handles/a-cup"])
+    assert await statuses("/terms", Refusal("rate_limited", 429)) == [200, 200, 200, 429]
+    assert (await guest.open("/products/a-vase")).status == 404
+    await pages.paid.shop.stock(pages.paid.staff, "vase", 1)
+    assert (await guest.open()).status == 200
+    assert b'pages_cache_lookups_total{cache="settings",result="miss"} 1.0' in pages.server.app[METRICS].text()
+
+    await pages.serve(has_cache=False)
+    guest, cached.calls[:] = await pages.guest(), []
+    assert [(await fetched(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
+    assert (len(cached.calls), list(guest.session.cookie_jar)) == (2, [])
+
+
+async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memory(
+    pages: Pages, cached: Cached, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made, new_cache = list[cache.TTLCache[Any, Any]](), cache.TTLCache
+    monkeypatch.setattr(cache, "TTLCache", lambda *arguments: made.append(new_cache(*arguments)) or made[-1])
+    monkeypatch.setattr(shared_pages, "_PAGE_REGION_BYTES", 100_000)
+    await pages.serve(has_cache=True)
+    guest = await pages.guest()
+    useful = ["/", "/products/a-cup", "/terms", f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"]
+    for address in useful:
+        await fetched(guest, address)
+    invented = ("/?q=x{}", "/products/a-cup?sku={}", "/?category={}", "/products/{}", "/pictures/{}/small", "/x{}")
+    for number in range(1, 17):
+        spelling = "".join(f"%{ord(one):x}" if number >> at & 1 else one for at, one in enumerate("a-cup"))
+        for address in (f"/products/{spelling}", *(one.format(number) for one in invented)):
+            await fetched(guest, address)
+    assert (await fetched(guest, f"/?q={'x' * 8000}"))[0] == 200
+    _, _, canonical, other, files, _ = made
+    assert (len(canonical), len(files), 90_000 < other.currsize <= 100_000) == (3, 1, True)
+    cached.calls.clear()
+    for address in useful:
+        await fetched(guest, f"{address}?gclid=1")
+    assert cached.calls == []
+
+
+async def test_the_first_add_to_cart_needs_the_origin_headers_of_our_own_page(pages: Pages, cached: Cached) -> None:
+    guest, victim = await (await pages.guest()).open("/products/a-cup"), await pages.customer("ada@example.com")
+    url, fields, ours = guest.url, guest.fields("add"), str(guest.url.origin())
+    for headers in (
+        {},
+        {"Origin": "null"},
+        {"Origin": f"{ours}.evil.example", "Referer": str(url)},
+        {"Sec-Fetch-Site": "none"},
+        {"Sec-Fetch-Site": "same-site", "Origin": ours},
+        {"Sec-Fetch-Site": "cross-site"},
+    ):
+        for visitor in (guest, victim):
+            async with visitor.session.post(url, data=fields, headers=headers) as response:
+                assert (response.status, response.cookies) == (403, {}), headers
+    sign_in = {"do": "sign-in", "form": "sign-in", "author": ":0", "email": "ada@example.com", "password": PASSWORD}
+    other = await (await pages.guest()).request(
+        "POST", url.with_path("/sign-in"), data=sign_in, headers={"Origin": ours}
+    )
+    assert other.status == 403, "no other form does without its token"
+
+    for visitor, headers in ((guest, {"Origin": ours}), (victim, {"Sec-Fetch-Site": "same-origin", "Origin": "null"})):
+        for _ in range(2):  # a double click
+            await visitor.request("POST", url, data=fields, headers=headers)
+        assert (visitor.text(".count"), "Sign out" in visitor.html) == ("1", visitor is victim)
+    second = await (await pages.guest()).request("POST", url, data=fields, headers={"Origin": ours})
+    assert second.fields("update")["form_token"] != guest.fields("update")["form_token"]
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+        assert "Allow cookies" in (await (await Visitor(session, url).open()).submit("add", status=403)).text()
