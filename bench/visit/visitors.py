@@ -115,6 +115,8 @@ async def visit(browser: Browser, catalogue: Catalogue, kind: Plan) -> None:
 async def _buy(browser: Browser, kind: Plan) -> None:
     await browser.open("cart", "/cart")
     await browser.press("checkout", "Go to checkout", {"country": "DE"})
+    if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout proposes a saved address abroad
+        await browser.press("checkout", "Use this country", {"address": "new", "country": "DE"})
     # A mailbox for each order, because one gets only some emails a day.
     typed = {**_ADDRESS, "email": f"buyer-{kind.number}@example.com"}
     if kind.is_signed_in and b'name="address"' in browser.page:
