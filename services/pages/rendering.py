@@ -9,8 +9,9 @@ from __future__ import annotations
 import base64
 import hashlib
 import secrets
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache, lru_cache
+from gettext import NullTranslations
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -133,6 +134,20 @@ def _options(options: tuple[tuple[str, str], ...]) -> Markup:
     return Markup().join(Markup('<option value="{}">{}</option>').format(*option) for option in options)
 
 
+def _translator(catalogue: NullTranslations) -> Callable[..., Markup]:
+    """Return the `_` of the templates. It escapes the values of a message, but not the message. That of Jinja's
+    extension does the same, but is much slower."""
+
+    @lru_cache(4096)  # more than the templates have
+    def plain(message: str) -> Markup:
+        return Markup(catalogue.gettext(message)) % {}  # noqa: S704  # our own texts
+
+    def translate(message: str, /, **values: object) -> Markup:
+        return Markup(catalogue.gettext(message)) % values if values else plain(message)  # noqa: S704
+
+    return translate
+
+
 @cache
 def _environment(language: str, overrides: Path | None) -> jinja2.Environment:
     loader: jinja2.BaseLoader = jinja2.FileSystemLoader(TEMPLATES)
@@ -143,13 +158,12 @@ def _environment(language: str, overrides: Path | None) -> jinja2.Environment:
         loader=loader,
         autoescape=True,
         undefined=jinja2.StrictUndefined,
-        extensions=["jinja2.ext.i18n"],
         trim_blocks=True,
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.install_gettext_translations(translations(language, overrides), newstyle=True)  # type: ignore[attr-defined]
     environment.globals.update(
+        _=_translator(translations(language, overrides)),
         style_path=STYLE_PATH,
         script=Markup(_SCRIPT),  # noqa: S704  # our own file
         languages={code: language_name(code) for code in LANGUAGES},

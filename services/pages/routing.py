@@ -288,8 +288,8 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
 
 
 def _is_shared(page: Page, request: web.Request) -> bool:
-    """Return whether a request reads a shared page. One that chooses a language sets the cookie instead, and one over
-    plain http gets a warning."""
+    """Return whether a request reads a shared page. With `lang`, the response sets the cookie instead. Over plain
+    http, the page has a warning."""
     is_read = page.shared is not None and request.method in _READS
     return is_read and "lang" not in request.query and not is_plain_http(request)
 

@@ -188,13 +188,13 @@ class ProductApi:
 
     async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
         shown = [one for one in product.variants if one.is_active or is_staff]
-        levels = await self._store.get_many(on_hand_key(one.sku) for one in shown)
+        tree, levels = await self._catalogue.categories.tree_with(on_hand_key(one.sku) for one in shown)
         variants = tuple(
             body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)
         )
         images = tuple(body_of(PictureBody, one) for one in product.pictures)
-        categories = await _categories_of(self._catalogue, product)
+        categories = tree.bodies(product.category_ids)
         return body_of(ProductBody, product, categories=categories, pictures=images, variants=variants)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import kvstore
@@ -107,13 +107,18 @@ class Categories:
 
     async def tree(self) -> Tree:
         """Return the tree as it is now."""
+        return (await self.tree_with(()))[0]
+
+    async def tree_with(self, keys: Iterable[bytes]) -> tuple[Tree, list[kvstore.Record | None]]:
+        """Return the tree as it is now, and the records of other keys. One read of the store does for both."""
         known = self._tree.version
-        version = revision_of(await self._store.get(VERSION_KEY))
+        marker, *others = await self._store.get_many([VERSION_KEY, *keys])
+        version = revision_of(marker)
         async with self._reading:
             if version > self._tree.version or version < known:  # only a restore makes it lower
                 records = await self._read_all()
                 self._tree = Tree({one.id: one for one in records}, version)
-        return self._tree
+        return self._tree, others
 
     async def _read_all(self) -> list[Category]:
         """Return all categories, as they were at one revision."""

@@ -26,7 +26,7 @@ _ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region
 
 
 class Region(Enum):
-    """`CANONICAL` is for keys whose number only staff can raise, and `OTHER` for all others."""
+    """`CANONICAL` is for the addresses that the catalogue has, in any locale. `OTHER` is for keys that can be invented."""
 
     CANONICAL = auto()
     OTHER = auto()

@@ -80,8 +80,17 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     await admin.request("POST", admin.url, data=form)
     category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
     values = {
-        "handle": "a-cup", "sku": "cup", "image": image, "hash": image, "size": "small", "q": "cup",
-        "category": str(category["id"]), "currency": "EUR", "min_price": "1", "max_price": "99", "sort": "price",
+        "handle": "a-cup",
+        "sku": "cup",
+        "image": image,
+        "hash": image,
+        "size": "small",
+        "q": "cup",
+        "category": str(category["id"]),
+        "currency": "EUR",
+        "min_price": "1",
+        "max_price": "99",
+        "sort": "price",
         "starting_after": (await pages.paid.get("/v1/products?limit=1"))["next_cursor"],
         "v": logo_hash(await (await shop.orders.get("/v1/shop/logo")).read()),
     }

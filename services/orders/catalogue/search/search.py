@@ -107,7 +107,7 @@ class ProductSearch:
         """Return a page of the products that meet the query. Customers get only active products. Raises `Problem`:
         `invalid_parameter` if the cursor is not valid, `search_not_ready`."""
         after = _place_of(query.starting_after)
-        changed, tree = await asyncio.gather(self._store.get(PRODUCTS_CHANGED), self._categories.tree())
+        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED])
         await self._reach(revision_of(changed))
         self._use(tree)
         index = self._index

@@ -97,7 +97,8 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers send more than aiohttp does
     await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
     await (await pages.customer("ada@example.com")).put_into_cart("cup")
-    guest = await (await pages.guest()).open("/products/cup")
+    guest = await (await pages.guest()).open("/sign-in")  # it sets the main cookie
+    await guest.open("/products/cup")
     fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
     lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + [
         "../order:1"
