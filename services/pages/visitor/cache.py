@@ -26,7 +26,7 @@ _ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region
 
 
 class Region(Enum):
-    """`CANONICAL` is for the addresses that the catalogue has, in any locale. `OTHER` is for keys that can be invented."""
+    """`CANONICAL` is for the addresses that the catalogue has, in any locale. `OTHER` is for invented keys."""
 
     CANONICAL = auto()
     OTHER = auto()
