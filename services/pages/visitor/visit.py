@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter
+from yarl import URL
 
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
@@ -141,7 +142,8 @@ class Visit:
         notes = request[NOTES]
         caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
-        address = request.rel_url.with_query(query)
+        # Build it only from what the key of the cache has. A stranger's request line may also have a fragment.
+        address = URL.build(path=request.rel_url.raw_path, encoded=True).with_query(query)
         visit.request = request.clone(method="GET", rel_url=address, headers={}, scheme="https", host="", remote="")
         visit.has_cookie, visit.is_anonymous, visit.is_for_everybody = False, True, True
         return visit

@@ -143,6 +143,18 @@ async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -
         assert rendering._MARK not in guest.html
 
 
+@pytest.mark.parametrize("target", ["/#evil", "/?utm_source=1#evil", "http://evil.example/#evil"])
+async def test_a_forged_request_line_does_not_poison_a_page(pages: Pages, cached: Cached, target: str) -> None:
+    guest = await pages.guest()
+    reader, writer = await asyncio.open_connection(guest.url.host, guest.url.port)  # a client would drop the fragment
+    writer.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+    assert (await reader.read()).startswith(b"HTTP/1.1 200")
+    writer.close()
+    await writer.wait_closed()
+    cached.calls.clear()
+    assert (b"evil" in (await fetched(guest, "/"))[1], cached.calls) == (False, [])
+
+
 async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached: Cached) -> None:
     shop, owner = pages.paid.shop, pages.paid.staff
     image = f"/pictures/{await give(shop, owner, RED)}/small"
