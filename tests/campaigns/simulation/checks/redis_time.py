@@ -29,7 +29,8 @@ class RedisTimeCheck:
     def proposed(self, payload: bytes, voters: int) -> None:
         """Note that a leader has just stamped an entry."""
         world = self._world
-        wrong = sum(machine.clock.was_wrong(_REMEMBERED_S) for machine in world.machines.values())
+        machines = *world.machines.values(), *world.retired  # a reading of a clock outlasts its machine
+        wrong = sum(machine.clock.was_wrong(_REMEMBERED_S) for machine in machines)
         are_right = wrong <= (1 if voters > 1 else 0)
         self._proposed[hash(payload)] = (world.time.wall_ms(), are_right)
         if not are_right:

@@ -459,6 +459,7 @@ class World:
         if machine is not None:
             machine.switch_off()
             machine.is_broken = machine.is_broken or "retired"
+            machine.clock.jump_ms = 0  # nobody reads it any more
             self.retired.append(machine)
 
     def booted(self, machine: Machine) -> None:
