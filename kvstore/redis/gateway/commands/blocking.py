@@ -124,7 +124,7 @@ def _opposite(args: Command, reply: bytes) -> Command:
     """Return the command that puts back what a command has taken, by its reply. It is empty if nothing is lost: what
     moved is in another list, and entries of a stream are pending."""
     name = args[0].upper()
-    if reply[:1] != b"*" or name not in _TAKES:
+    if reply[:1] != b"*" or reply in _NULLS or name not in _TAKES:
         return []
     reader = hiredis.Reader()
     reader.feed(reply)

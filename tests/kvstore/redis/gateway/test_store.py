@@ -16,6 +16,7 @@ from kvstore.client.transport.session import FollowedCall
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
 from kvstore.redis.gateway.cluster.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
+from kvstore.redis.gateway.commands import blocking
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import until
 from tests.support.stores import embedded_store
@@ -151,6 +152,11 @@ async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_a
     client.sent.pop()[2].set_exception(Unavailable("no leader"))
     await until(lambda: client.sent)
     assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
+
+
+@pytest.mark.parametrize("null", [b"*-1\r\n", b"_\r\n"])
+def test_a_late_pop_that_found_nothing_has_nothing_to_put_back(null: bytes) -> None:
+    assert blocking._opposite([b"BLPOP", b"jobs", b"0"], null) == []
 
 
 @pytest.mark.parametrize("arrives", [True, False])
