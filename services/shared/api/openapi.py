@@ -316,7 +316,7 @@ _FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI o
 _EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
 # One revision or, if the response is made from several records, up to four. 0 stands for a missing record.
-_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,3}"$'}
+_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,4}"$'}
 # Tests check that responses have the headers that are required here.
 _HEADERS: Final = {
     "X-Request-Id": _header("The id of this request in the log.", _TEXT, required=True),
