@@ -10,8 +10,8 @@ A watch is only a position in the MVCC history of the store. No event is kept fo
   share of time (`TimeShares`). No change is matched against it. It waits for a credit, or in its connection's queue.
   Then it is behind.
 
-A client that waits for the next change of one record often begins a little in the past. If the record was replaced at
-most once since then, the watch gets that change from the record, and is live at once.
+A client that waits for the next change of one record often begins a little in the past, or is paused for a moment. If
+the record was replaced at most once since then, the watch gets that change from the record, and is live at once.
 
 One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
 A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
@@ -44,6 +44,7 @@ import itertools
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from itertools import islice
@@ -460,8 +461,6 @@ class WatchHub:
         pace(_WATCH_US)
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
-            is_late = frame.end is None and 0 < frame.from_revision <= self._revision
-            missed = self._machine().changes_of(frame.start, frame.from_revision) if is_late else None
         except OSError as error:
             reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
             return
@@ -499,16 +498,28 @@ class WatchHub:
         reply(codec.Watching(frame.id, first, self._machine().fingerprint))
         if first > self._revision:
             watch.state = _State.LIVE
-        elif missed is not None and watch.has_room and watcher.account not in self._time.waiting:
-            for changed in missed:
-                if watch.wants_puts and changed.revision <= self._revision:  # a later one comes to the live watch
-                    watch.add(changed, event := self._machine().event(changed, watch.prev))
-                    pace(len(event) // _SENT_BYTES_PER_US)
-            watch.flush(place_of(self._revision + 1))
-            watch.state = _State.LIVE
         else:
+            self._send_missed(watch)
+
+    def _send_missed(self, watch: _Watch) -> None:
+        """Let a watch get the changes from its place on: from its one record if that is possible, else from history."""
+        first, missed = revision_of(watch.place), None
+        is_between_changes = watch.end is None and not watch.has_part and first <= self._revision
+        if is_between_changes and watch.has_room and watch.watcher.account not in self._time.waiting:
+            pace(_WATCH_US)
+            with suppress(OSError):  # the read of history reports it
+                missed = self._machine().changes_of(watch.start, first)
+        if missed is None:
+            watch.state = _State.BEHIND
             self._behind[watch] = None
             self._schedule()
+            return
+        for changed in missed:
+            if watch.wants_puts and changed.revision <= self._revision:  # a later one comes to the live watch
+                watch.add(changed, event := self._machine().event(changed, watch.prev))
+                pace(len(event) // _SENT_BYTES_PER_US)
+        watch.flush(place_of(self._revision + 1))
+        watch.state = _State.LIVE
 
     def _find(self, watch_id: int, connection: ClientConnection) -> _Watch | None:
         watcher = self._watchers.get(connection)
@@ -706,10 +717,8 @@ class WatchHub:
         for watch in paced(tuple(islice(watcher.queue, watcher.admits)), 1):
             del watcher.queue[watch]
             self._index.add(watch)
-            watch.state = _State.BEHIND
-            self._behind[watch] = None
+            self._send_missed(watch)
         self._time.charge_step(watcher.account, began)
-        self._schedule()
         watcher.waits_for_room = bool(watcher.queue)
         watcher.admits = 2 * watcher.admits if watcher.queue else ADMITTED_FIRST
         if watcher.queue:

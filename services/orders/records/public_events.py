@@ -91,7 +91,7 @@ def customer_news(emails: list[DueEmail]) -> list[Happened]:
 
 def news_in(record: kvstore.Record) -> News | None:
     """Return the notifications in a record of the log, or None if the record is damaged."""
-    happened, news = EVENT_LOG.happened_in(record, expands=False), News([], [])
+    happened, news = EVENT_LOG.happened_in(record), News([], [])
     try:
         for type_, _, data in happened or ():
             if type_ == _SHOP_NEWS:
@@ -102,6 +102,23 @@ def news_in(record: kvstore.Record) -> News | None:
     except ValidationError:
         return None
     return None if happened is None else news
+
+
+def orders_in(record: kvstore.Record) -> set[int] | None:
+    """Return the ids of the orders that a record of the log names, or None if the record is damaged. It does not expand
+    the short forms, which would make an event for each line."""
+    if (happened := EVENT_LOG.happened_in(record)) is None:
+        return None
+    ids = set()
+    for type_, _, data in happened:
+        order_id = data.get("order_id")
+        if type_ in (events.ORDER_PLACED, _STOCK_OF_ORDER):
+            short = data.get("paying") or data.get("of")
+            if not (isinstance(short, list) and short and isinstance(order_id := short[0], int)):
+                return None
+        if isinstance(order_id, int):
+            ids.add(order_id)
+    return ids
 
 
 def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:

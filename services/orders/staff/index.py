@@ -53,7 +53,7 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG, orders_in
 from services.orders.records.texts import open_texts
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.refund_parts import Refunded
@@ -346,10 +346,8 @@ class OrderIndex:
         steps = []
         if not await EVENT_LOG.move_stray(self._store, page.records):
             for record in page.records:
-                happened = EVENT_LOG.happened_in(record)
-                if happened is None:  # it may have named any order
+                if (named := orders_in(record)) is None:  # it may have named any order
                     return [(afresh, ())]
-                named = {data["order_id"] for _, _, data in happened if isinstance(data.get("order_id"), int)}
                 steps.append((Position(_place_of(record), "", FORM), named))
         return steps
 

@@ -114,12 +114,11 @@ class EventLog:
             for n, (type_, subject, data) in enumerate(happened)
         ]
 
-    def happened_in(self, record: kvstore.Record, *, expands: bool = True) -> list[Happened] | None:
-        """Return only what has happened in a record of the log, which is faster than `events_of`. Return None if the
-        record is damaged. Without `expands`, return the short forms."""
+    def happened_in(self, record: kvstore.Record) -> list[Happened] | None:
+        """Return what has happened in a record of the log, in its short forms. That is faster than `events_of`. Return
+        None if the record is damaged."""
         try:
-            stored = _decode(record.value).events
-            return [one for short in stored for one in self._expand(short)] if expands else stored
+            return _decode(record.value).events
         except _DAMAGED:
             return None
 

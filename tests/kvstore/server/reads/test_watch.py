@@ -13,7 +13,7 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import Compact, Delete, Put, Txn, prefix_end
 from kvstore.server.listeners import native
 from kvstore.server.reads import watch as hub_module
-from kvstore.server.reads.watch import LEADERLESS_S, PROGRESS_S, SLICE_S
+from kvstore.server.reads.watch import LEADERLESS_S, PROGRESS_S, SLICE_S, WatchHub
 from kvstore.state import feed
 from kvstore.state.access.keys import NODE
 from kvstore.state.feed import Changed, Place
@@ -175,6 +175,18 @@ def test_a_congested_connection_parks_its_watches(setup: Setup) -> None:
     setup.world.turn()
     setup.put(b"k")
     assert setup.asker.seen(1) == setup.asker.seen(2) == [(1, b"k"), (2, b"k"), (3, b"k")]
+
+
+def test_a_paused_watch_of_one_record_goes_on_without_history(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    setup.put(b"k")
+    setup.watch(1, b"k", None)
+    setup.asker.congested = True
+    setup.put(b"other", b"k", b"other")
+    monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("it reads the changes of all keys"))
+    setup.asker.relieve()
+    setup.world.turn()
+    setup.put(b"k")
+    assert setup.asker.seen(1) == [(3, b"k"), (5, b"k")]
 
 
 def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setup) -> None:
