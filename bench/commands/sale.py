@@ -50,13 +50,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice and emails, as the peers do")
     add("--priced", action="store_true", help="with --bare: each sale still has tax, shipping costs and a coupon")
     add("--documents", action="store_true", help="with --bare: each sale still has an invoice and an email")
-    add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
+    add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="start from a shop with this many sales")
     add(
         "--retention", type=between(0, 3600), default=0, metavar="SECONDS",
         help="the steady state: delete MVCC history, idempotency records and events after this time",
     )  # fmt: skip
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
-    add("--each", action="store_true", help="measure the plain shop, and alternately with it each option by itself")
+    add("--each", action="store_true", help="compare each given option by itself with a shop that has none of them")
     add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: also {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
     add(
@@ -65,7 +65,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add("--rounds", type=between(0, 100), help="how often each is measured (default: 3, and 1 for a replay)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
-    add("--no-audit", action="store_true", help="do not audit after the last round; an aged shop takes long")
+    add("--no-audit", action="store_true", help="skip the final audit, which takes long in an aged shop")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
