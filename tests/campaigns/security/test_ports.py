@@ -84,7 +84,10 @@ def frame_of(number: int, chance: Random) -> codec.ClientFrame:
         case 3:
             return codec.Intent(number, Raw(codec.encode_request(value_of(INTENTS, chance))))
     session, seq = chance.choice((0, 0, 1, -1, 2**63)), chance.randrange(1, 9)
-    write = codec.Write(number, session, seq, 1, Raw(codec.encode_request(value_of(WRITES, chance))))
+    request = value_of(WRITES, chance)
+    if isinstance(request, model.RevokeCertificates):  # the attacker is an admin, who may shut a node out
+        request = msgspec.structs.replace(request, name=request.name.upper())
+    write = codec.Write(number, session, seq, 1, Raw(codec.encode_request(request)))
     return codec.Relayed(write, chance.choice(("", "", "nowhere"))) if chance.random() < 0.3 else write
 
 
