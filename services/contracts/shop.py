@@ -124,6 +124,7 @@ class Alarm(StrEnum):
     BACKUP_FAILED = "backup_failed"
     BACKUP_ON_SAME_DISK = "backup_on_same_disk"
     DISK_FULL = "disk_full"
+    API_KEY_CREATED = "api_key_created"
 
 
 class AlarmBody(Struct, frozen=True):

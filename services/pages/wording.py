@@ -158,6 +158,7 @@ ALERTS: Final = {
         "The backups are on the shop's own disk. Set BACKUP_DIRECTORY to another disk, and check that it is mounted."
     ),
     "disk_full": N_("The disk of the shop or of its backups is nearly full. Free some space."),
+    "api_key_created": N_("An admin has created an API key. If you did not expect this, check the list of keys."),
     "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
 }
 JOB_KINDS: Final = {

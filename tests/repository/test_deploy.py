@@ -31,6 +31,7 @@ from kvstore.system.timing.meters import Meter
 from services.__main__ import main as services
 from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
+from services.contracts.users import ERASED_CONTACTS_PATH
 from services.shared.events.delivery import delivery_metrics
 from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry.metrics import Metrics
@@ -291,6 +292,7 @@ def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores:
         ("orders.shop.example", "/"): "orders",
         ("orders.shop.example", INBOX_PATH): "nowhere",
         ("users.shop.example", REQUESTS_PATH): "nowhere",
+        ("users.shop.example", ERASED_CONTACTS_PATH): "nowhere",
     }
 
 
@@ -384,6 +386,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
         for path in (INBOX_PATH, f"/{INBOX_PATH}?x", INBOX_PATH.replace("-", "%2d"), f"/v1/..{INBOX_PATH}"):
             assert await answer("orders.shop.example", path) == 404
         assert await answer("users.shop.example", REQUESTS_PATH) == 404
+        assert await answer("users.shop.example", ERASED_CONTACTS_PATH) == 404
     finally:
         if process.returncode is None:
             process.kill()

@@ -18,8 +18,9 @@ spec:
     - host: users.shop.example
       http:
         paths:
-          # Only the workers move store credit, and they do not go through the Ingress.
+          # Only the order service and its workers call these, and they do not go through the Ingress.
           - {path: /v1/credit-requests, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
+          - {path: /v1/erased-contacts, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
           - {path: /, pathType: Prefix, backend: {service: {name: users, port: {name: http}}}}
 ---
 # The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.

@@ -32,6 +32,7 @@ from services.admin.rights import SHOP_BACKUP
 from services.admin.supervisor import supervise
 from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers
+from services.shared.http.cors import parse_origin
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory
 from services.shared.serving.serve import CannotServe, is_loopback
@@ -92,6 +93,8 @@ def load_settings() -> dict[str, str]:
     check_folder(Path(os.environ.setdefault("SHOP_OVERLAY", "overlay")))
     shop_zone()  # it refuses a wrong name
     variables = dict(os.environ)
+    for origin in variables.get("CORS_ORIGINS", "").split():
+        parse_origin(origin)
     check_payments(variables)
     return variables
 

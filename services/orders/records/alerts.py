@@ -1,9 +1,9 @@
 """Alerts: problems of the whole shop that its owner must know about.
 
-    await raise_alert(store, Alert.UNPAID_ORDERS)
+    await raise_alert(store, Alarm.UNPAID_ORDERS)
 
 An alert is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
-kind (`emails/owner.py`). A new kind needs words in `ALARMS` of `services/pages/wording.py`. The email has a general
+kind (`emails/owner.py`). A new kind needs words in `ALERTS` of `services/pages/wording.py`. The email has a general
 sentence for it, unless the template `owner-summary` has a better one.
 """
 
@@ -21,7 +21,7 @@ from services.orders.records.settings import StoredAlert, alert_key, decode_aler
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 
-__all__ = ["Alarm", "raise_alert", "recent_alerts"]
+__all__ = ["Alarm", "put_alert", "raise_alert", "recent_alerts"]
 
 SHOWN_MS: Final = 3 * 24 * 3600_000  # an alert of Friday evening is still there on Monday
 _AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
@@ -29,6 +29,11 @@ _AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of w
 _raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
 
 log = structlog.get_logger("services.orders")
+
+
+def put_alert(alarm: Alarm) -> kvstore.Put:
+    """Return the write that records an alert, for the transaction that causes it."""
+    return kvstore.Put(alert_key(alarm), encode(StoredAlert(now_ms())))
 
 
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
@@ -39,7 +44,8 @@ async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     raised_s[alarm] = time.monotonic()
     log.error("alarm", alarm=alarm.value)
     try:
-        await store.put(alert_key(alarm), encode(StoredAlert(now_ms())))
+        alert = put_alert(alarm)
+        await store.put(alert.key, alert.value)
     except BaseException:
         raised_s.pop(alarm, None)  # the next call tries again
         raise

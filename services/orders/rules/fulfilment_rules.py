@@ -78,7 +78,8 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
     if order.holds and not has_left:
-        raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
+        # Without the reasons: an API key that may ship need not be one that may read the order.
+        raise Problem("order_held", "The order is on hold: check it, then release it")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
     if not draft.has_address and not has_left:

@@ -12,6 +12,7 @@ Rules
 4. A record from a backup is never accepted, because the key may have been revoked since. So never write an active
    key a second time: it would no longer look restored.
 5. The admin who created a key has seen its secret, so the key is disabled when they lose the role.
+6. A key outlives the session that created it, which may be a stolen one. So each new key alerts the owner.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
+from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.damage import readable
 from services.shared.auth.ended_sessions import EndedSessions
 from services.shared.auth.tokens import (
@@ -116,7 +118,7 @@ class ApiKeys:
             return Attempt(
                 Response(201, encode(_body(key))),
                 [has_room, kvstore.absent(_KEY % key_id), kvstore.absent(_FORMER_ADMIN % admin)],
-                [kvstore.Put(_KEY % key_id, encode(key))],
+                [kvstore.Put(_KEY % key_id, encode(key)), put_alert(Alarm.API_KEY_CREATED)],
                 change=Change(target=f"api-keys/{key_id}", after={"name": name, "scopes": key.scopes}),
             )
 

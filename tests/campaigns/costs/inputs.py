@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec import msgpack
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, model, versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
 from kvstore.redis.internal import effects
@@ -298,7 +298,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
     "KeepLease": lambda choose: model.KeepLease(LEASE),
     "RevokeLease": lambda choose: model.RevokeLease(LEASE),
     "DescribeLease": lambda choose: model.DescribeLease(LEASE, keys=True),
-    "RaiseVersion": lambda choose: model.RaiseVersion(1),
+    "RaiseVersion": lambda choose: model.RaiseVersion(versions.VERSION),
     "SetAccess": _access,
     "RemoveAccess": lambda choose: model.RemoveAccess("narrow"),
     "AddSecret": lambda choose: model.AddSecret("narrow", bytes(32), 1000),
@@ -309,7 +309,6 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
             *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked, model.SkipRevisions),
-            model.Report,
         )
     },
 }

@@ -15,7 +15,8 @@ from tests.support.imports import ROOT
 
 def test_every_command_and_every_kind_of_request_has_inputs() -> None:
     assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
-    assert set(inputs.NATIVE) == {kind.__name__ for kind in (*get_args(model.Mutation), *get_args(model.Read))}
+    kinds = {*get_args(model.Mutation), *get_args(model.Read)} - {model.Report}  # it has no input, and reads no records
+    assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds}
 
 
 def test_some_hostile_inputs_stay_within_the_limits() -> None:

@@ -98,7 +98,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
 def make_mistakes(machine: Machine, visitors: Visitors) -> None:
     processes = "systemctl show -p MainPID " + " ".join(_UNITS)
     before = machine.run(processes)
-    for name in ("MAIL_URL", "STRIPE_API_KEY"):
+    for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS"):
         machine.run("sudo tee -a my-shop/settings.env", f"{name}=wrong\n")
         assert name in machine.run(INSTALL, fails=True)
         machine.run("sudo sed -i /=wrong/d my-shop/settings.env")

@@ -15,6 +15,7 @@ import pytest
 
 from services.admin.audit.run import audit
 from services.contracts import events
+from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.staff import api_keys
 from services.orders.staff.api_keys import API_KEYS, ApiKeys
 from services.shared.auth import ended_sessions
@@ -84,6 +85,11 @@ async def test_the_secret_is_shown_once_and_kept_nowhere(shop: Shop) -> None:
     assert await statuses(shop, Person(0, "", first["secret"])) == [200]
     kept = b"".join([record.key + record.value async for record in shop.store.scan(prefix=b"orders/")])
     assert first["secret"].split("_")[2].encode() not in kept + shop.access_log()
+
+
+async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
+    await new_key(shop, await shop.admin())
+    assert list(await recent_alerts(shop.store)) == [Alarm.API_KEY_CREATED]
 
 
 async def test_only_admins_create_keys_and_not_too_many(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
