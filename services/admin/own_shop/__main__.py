@@ -17,7 +17,7 @@ import click
 
 import kvstore
 from services.admin.check_overlay import check_folder
-from services.admin.own_shop.archive import make_keys
+from services.admin.own_shop.archive import ERASURES, make_keys
 from services.admin.own_shop.folder import (
     CLIENT_PORT_ABOVE,
     FIRST_ADMIN,
@@ -34,7 +34,7 @@ from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers
 from services.shared.http.cors import parse_origin
 from services.shared.local_shop import FIRST, LocalStore
-from services.shared.private_files import ADMIN, access_key, make_private_directory
+from services.shared.private_files import ADMIN, access_key, make_private_directory, private
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 
@@ -102,6 +102,8 @@ def load_settings() -> dict[str, str]:
 def prepare_backups(directory: Path, target: str) -> None:
     """Make the keys, and print what the owner has to do. A missing disk must not keep the shop closed."""
     make_keys(Path())
+    if not FIRST_ADMIN.exists():  # a backup needs this list. Later, a new one would hide that the right one is lost
+        open(ERASURES, "ab", opener=private).close()
     click.echo(f"Keep a copy of {directory / KEYS} in a safe place. Without it, nobody can restore your backups.")
     if target and not os.path.isdir(target):
         click.echo(f"Warning: there are no backups while {target} is missing. Mount its disk, or make the directory.")

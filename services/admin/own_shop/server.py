@@ -50,7 +50,6 @@ from services.shared.private_files import (
     access_key,
     copy_directory,
     make_private_directory,
-    private,
     replace_file,
     secret,
 )
@@ -213,7 +212,6 @@ def _prepare_folder(backups: str) -> None:
     """Make the files that the units cannot make themselves, and give each unit those that it writes."""
     make_private_directory(node := FIRST.directory / "n1")
     if not FIRST_ADMIN.exists():  # later, new files would hide that the right ones are lost
-        open(ERASURES, "ab", opener=private).close()
         for path in MASTER_KEYS:
             secret(Path(path).name)
     for name in ("USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"):
@@ -223,8 +221,8 @@ def _prepare_folder(backups: str) -> None:
     access_key(_STORE.access, ADMIN)
     _give("kvstore", node)
     _give("kvstore", _STORE.access / ADMIN)
-    _give("shop-users", Path(ERASURES))
     prepare_backups(ON_SERVER, backups)
+    _give("shop-users", Path(ERASURES))
     # By this file, `make_keys` knows that missing keys were in use.
     _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", FIRST.directory)
     make_private_directory(local_backups(ON_SERVER))

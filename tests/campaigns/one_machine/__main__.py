@@ -85,8 +85,9 @@ def move_in_and_be_killed(machine: Machine) -> None:
     machine.run("tee -a my-shop/settings.env", _SETTINGS)
     command = f"{INSTALL} --host {HOST} --backups ''"
     for sign in ("srv/shop*", "srv/shop", "etc/systemd/system/multi-user.target.wants/kvstore-*"):
-        with machine.start(command):
-            block_until(lambda sign=sign: any(machine.root.glob(sign)))
+        with machine.start(command) as process:
+            block_until(lambda sign=sign: any(machine.root.glob(sign)) or process.poll() is not None)
+            assert process.poll() is None, process.communicate()[0]
             machine.cut_power()
         machine.boot()
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
