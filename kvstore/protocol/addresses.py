@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import re
+from contextlib import suppress
 
 from kvstore.protocol.errors import Refused, StartupError
 
@@ -26,9 +27,12 @@ def split_address(address: str, *, port_min: int = 1) -> tuple[str, int]:
     Pass `port_min=0` for a listener. With port 0 it asks the system for a free port.
     """
     parts = _ADDRESS.fullmatch(address)
-    if parts is None or not port_min <= int(parts["port"]) <= _PORT_MAX:
-        raise ValueError(f"{address!r} is not host:port, as in 127.0.0.1:7421")
-    return parts["ipv6"] or parts["host"], int(parts["port"])
+    if parts is not None and port_min <= int(parts["port"]) <= _PORT_MAX:
+        host = parts["ipv6"] or parts["host"]
+        with suppress(UnicodeError):
+            host.encode("idna")  # as the look-up of the name will do
+            return host, int(parts["port"])
+    raise ValueError(f"{address!r} is not host:port, as in 127.0.0.1:7421")
 
 
 def cannot_listen(address: str, error: OSError) -> StartupError:

@@ -201,8 +201,8 @@ async def listening(
     `serving` has a certificate, if there is one. On a loopback address, http is then allowed as well. Raises
     `CannotServe`, and `kvstore.StartupError` if the certificate cannot be used.
     """
-    await runner.setup()
     try:
+        await runner.setup()  # if it fails halfway, the contexts that have begun must end too
         scheme, shared_port = "http", serving is not None and serving.shared_port
         if serving is not None and serving.certificate:
             scheme = "https"

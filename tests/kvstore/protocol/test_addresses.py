@@ -29,7 +29,10 @@ def test_an_address_has_a_host_and_a_port(address: str, host: str, port: int) ->
 
 @pytest.mark.parametrize(
     "address",
-    ["", "x", ":80", "x:", "x:y", "x:65536", "[x:80", "x]:80", "[x]:80", "[]:80", "::1:80", "a b:80", "http://x:80"],
+    [
+        *("", "x", ":80", "x:", "x:y", "x:65536", "[x:80", "x]:80", "[x]:80", "[]:80", "::1:80", "a b:80"),
+        *("http://x:80", "a..b:80"),
+    ],
 )
 async def test_invalid_addresses_are_refused_everywhere(address: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
