@@ -79,7 +79,8 @@ async def test_every_curl_line_gets_the_response_that_the_page_shows(
         for line in lines_of(TEXT):
             await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["THIRD"]
-    await check_every_change_has_its_event(store)  # here, because the lines have used every endpoint
+    unchanged = await check_every_change_has_its_event(store)
+    assert not unchanged, "the lines use every endpoint"
 
 
 def test_the_page_about_events_has_every_type() -> None:

@@ -14,7 +14,9 @@ import kvstore
 from services.contracts.catalogue.products import escaped
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.orders.catalogue.catalogue import Catalogue
+from services.orders.records.products import reserved_key
 from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.stock import read_in_flight
 from services.users.records import EVENTS
 
 _FIGURES = ("on_hand", "reserved", "allocated")
@@ -33,9 +35,9 @@ def assert_has_type(data: dict[str, Any], kind: type) -> None:
     assert json.loads(msgspec.json.encode(msgspec.convert(data, kind))) == data
 
 
-async def check_every_change_has_its_event(store: kvstore.Client) -> None:
+async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Pattern[str]]:
     """Check that each transaction has an event for each thing that it changed, and that the events of stock add up to
-    the stock. The store must still have its whole history."""
+    the stock. The store must still have its whole history. Return the kinds of records that never changed."""
     told: dict[int, set[str]] = defaultdict(set)
     stock: Counter[str] = Counter()
     for log, types in ((EVENT_LOG, ORDER_TYPES), (EVENTS, USER_TYPES)):
@@ -58,9 +60,16 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> None:
             for pattern, kind in _TOLD:
                 if found := pattern.match(change.key.decode(errors="replace")):
                     seen.add(pattern)
-                    assert f"{kind}/{escaped(unquote(found[1]))}" in told[change.revision], (
-                        f"{change.key!r} has no event"
-                    )
+                    if f"{kind}/{escaped(name := unquote(found[1]))}" not in told[change.revision]:
+                        # Units in flight may move to this counter, which changes no figure (`records/stock.py`).
+                        assert change.key == reserved_key(name), f"{change.key!r} has no event"
+                        before, after = [await _reserved(store, name, change.revision - back) for back in (1, 0)]
+                        assert before == after, f"{change.key!r} has no event"
             if change.revision >= last:
                 break
-    assert len(seen) == len(_TOLD)
+    return {pattern for pattern, _ in _TOLD} - seen
+
+
+async def _reserved(store: kvstore.Client, sku: str, revision: int) -> int:
+    counter = await store.get(reserved_key(sku), revision=revision)
+    return (int(counter.value) if counter else 0) + (await read_in_flight(store, revision))[sku]

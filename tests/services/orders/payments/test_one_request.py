@@ -22,6 +22,7 @@ from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
 from tests.support.patience import until
+from tests.support.shop.event_history import check_every_change_has_its_event
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
@@ -112,6 +113,7 @@ async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidSho
     paid.start_patient_worker()
     await result_of(paid, order)
     assert await seen(2, 4, 4) != before, "no counter has changed, but the figures have"
+    await check_every_change_has_its_event(paid.shop.store)
 
 
 async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
