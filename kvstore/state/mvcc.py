@@ -17,13 +17,13 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any
 
-from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import defaults
@@ -96,6 +96,7 @@ _STEPS_MAX = 8
 
 # The work to begin a scan, and to find an older version of a key.
 _SEEK_US, _PAST_RECORD_US = 20, 100
+_REVERSE_SEEK_US = 2 * _SEEK_US  # the storage first reads the lowest keys of the range
 # The work to search through a batch of history, and to pass in a scan the changes that it names.
 _EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
 # If a request writes more records, it is cheaper to sort the changed keys anew than to insert each of them.
@@ -162,7 +163,7 @@ class Records:
         self._cold: dict[bytes, bytes] = {}
         self._hot_bytes = 0
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
-        self._batches: FIFOCache[bytes, _IndexedBatch] = FIFOCache(_BATCHES_CACHED)
+        self._batches: deque[_IndexedBatch] = deque(maxlen=_BATCHES_CACHED)
         self.checksum = self._stored_checksum(self.revision)
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
@@ -414,15 +415,16 @@ class Records:
 
     def _batch_at(self, revision: int) -> _IndexedBatch:
         """Return the events of the log entry that made `revision`, and for each key the places of its events."""
-        for batch_key, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
-            batch = self._batches.get(batch_key)
-            if batch is None:
-                record = layout.decode_batch_record(encoded)
-                check_format(record.format)
-                batch = record.events, {}
-                for at in paced(range(0, len(record.events), 3), 1):
-                    batch[1].setdefault(record.events[at], []).append(at)
-                self._batches[batch_key] = batch
+        for batch in self._batches:
+            if batch[0][1] <= revision <= batch[0][-2]:  # type: ignore[operator]
+                return batch
+        for _, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
+            record = layout.decode_batch_record(encoded)
+            check_format(record.format)
+            batch = record.events, {}
+            for at in paced(range(0, len(record.events), 3), 1):
+                batch[1].setdefault(record.events[at], []).append(at)
+            self._batches.append(batch)
             return batch
         raise AssertionError(f"no batch in history made revision {revision}")
 
@@ -680,7 +682,7 @@ class Overlay:
         Raises `Refused(range_too_large)` if the scan passes too many deleted records.
         """
         changed: dict[bytes, bytes | None] = {}
-        self.budget.work.spend(_SEEK_US)
+        self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
         if self.changes:
             if self._sorted is None:
                 self._sorted = self.budget.work.sorted(self.changes)
@@ -773,7 +775,7 @@ class ReadView(Overlay):
     def scan(
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
     ) -> Pairs:
-        self.budget.work.spend(_SEEK_US)
+        self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
         base = self._base  # there is no pause from here to the first step of the scan, which fixes what it sees
         if base.revision == self.revision:
             yield from base.scan(start, end, reverse)

@@ -194,7 +194,9 @@ def _options(open_files_max: int) -> Options:
     # Most transactions create a key. The filter tells without the disk that a key is not there.
     table = BlockBasedOptions()
     table.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
-    table.set_block_cache(Cache(_BLOCK_CACHE_BYTES))
+    # The default cache has 64 shards, and none keeps a block with a value of 1 MiB. Each scan that began or ended
+    # beside such a value would read it again, which takes 25 times as long.
+    table.set_block_cache(Cache.new_hyper_clock_cache(_BLOCK_CACHE_BYTES, _BLOCK_BYTES))
     # In a large store, most reads miss our caches. They search the index of a file, then copy a block from the system's
     # cache. So blocks are small, not compressed, and searched by hash. The index only stores the difference between
     # neighbouring keys, so more of it fits into the CPU cache. With 5,000,000 records, a read takes two thirds

@@ -29,9 +29,10 @@ from kvstore.protocol.model import (
 from kvstore.state import feed, txn
 from kvstore.state.budget import LARGE_BYTES
 from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
-from kvstore.state.storage.layout import HEADER_BYTES
+from kvstore.state.storage.layout import HEADER_BYTES, HISTORY
 from tests.kvstore.state.model import Call, aspect, code_of
 from tests.kvstore.state.node import StateNode
+from tests.support.fakes.storage import MemoryStorage
 
 ALL = (b"", b"")
 TTL_MS = 10_000
@@ -388,3 +389,15 @@ def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: p
     store.do(Put(b"a", b""))
     assert oldest() == store.machine.revision - feed._FRESH_BATCHES + 1
     assert store.machine._feed._fresh_bytes < 1000
+
+
+def test_a_range_in_the_middle_of_an_old_entry_does_not_read_it_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The entry may have megabytes, so that would block the node."""
+    node, keys, starts, scan = StateNode(), [b"%d" % number for number in range(10)], [], MemoryStorage.scan
+    for values in ((b"1", b"2"), (b"3", b"4")):
+        node.apply(*[Txn(success=tuple(Put(key, value) for key in keys)) for value in values])
+    monkeypatch.setattr(MemoryStorage, "scan", lambda self, *a, **k: starts.append(a[0]) or scan(self, *a, **k))
+    for revision in (1, 3, 1):
+        found = node.read(Range(*ALL, revision=revision)).records
+        assert [record.value for record in found] == [b"%d" % revision] * len(keys)
+    assert starts.count(HISTORY) < len(keys)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from kvstore.protocol.model import VALUE_BYTES_MAX
 from kvstore.state.storage import storage
 from kvstore.state.storage.storage import RocksStorage
 
@@ -24,3 +26,16 @@ def test_an_existing_store_is_opened_with_the_present_options(tmp_path: Path, mo
     assert "write_buffer_size=1048576\n" in options_in(tmp_path / "state")
     RocksStorage(str(tmp_path / "state")).close()
     assert f"write_buffer_size={storage._WRITE_BUFFER_BYTES}\n" in options_in(tmp_path / "state")
+
+
+def test_the_cache_keeps_a_block_with_the_largest_value(tmp_path: Path) -> None:
+    """A scan has to read that block, even if the value is just outside its range."""
+    with closing(RocksStorage(str(tmp_path / "state"))) as opened:
+        batch = opened.batch()
+        batch.put(b"a", b"")
+        batch.put(b"c", bytes(VALUE_BYTES_MAX))
+        opened.write(batch)
+        opened.flush()
+        before = opened.statistics()["rocksdb_cache_bytes"]
+        assert list(opened.scan(b"a", b"b")) == [(b"a", b"")]
+        assert opened.statistics()["rocksdb_cache_bytes"] - before > VALUE_BYTES_MAX
