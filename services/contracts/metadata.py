@@ -20,7 +20,7 @@ Metadata = Annotated[
     Meta(
         max_length=BYTES_MAX // len('"k":"v",'),  # more keys can never fit
         description="Your own keys and values. Keys that you leave out stay, and an empty value removes its key. The "
-        f"result may have {BYTES_MAX} bytes of JSON. Customers and events get it: send no secrets or personal data.",
+        f"result may have {BYTES_MAX} bytes of JSON. Customers and events get it: send no secrets.",
         examples=[{"erp_id": "A-17"}],
     ),
 ]

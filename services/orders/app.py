@@ -127,6 +127,7 @@ def create_app(
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api_keys = ApiKeys(store, tokens.ended)
+    opened = partial(open_texts, store)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -135,13 +136,13 @@ def create_app(
         limit,
         settings.allowance,
         partial(verify_guest, store, orders.apply),
-        partial(open_texts, store),
+        opened,
         api_keys.verify,
     )
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
     news = NewsFollower(store, has_mailer=has_emails)
-    delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks, before_sweep=news.catch_up)
+    delivery = Delivery(store, EVENT_LOG, (), settings.webhook_networks, before_sweep=news.catch_up, open_texts=opened)
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
     api.add(SkuApi(catalogue), tag="Products")

@@ -15,7 +15,7 @@ import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.carts import QuoteProblem
 from services.contracts.email_addresses import mailbox_of
-from services.contracts.metadata import Metadata, merged_metadata
+from services.contracts.metadata import Metadata
 from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import (
     LINES_BYTES_MAX,
@@ -400,11 +400,9 @@ class OrderEndpoints:
         """Change the metadata of an order"""
 
         def change(draft: Draft) -> Response:
-            if draft.order.forget_by_ms:
-                raise Problem("customer_erased", "The customer is erased, so the order takes no more metadata")
-            if (merged := merged_metadata(draft.order.metadata, body.metadata)) != draft.order.metadata:
-                draft.set(metadata=merged)
-            return Response(200, encode(MetadataBody(merged)))  # not the order: an API key may lack `orders:read`
+            draft.change_metadata(body.metadata)
+            # The response is not the order, because an API key may lack `orders:read`.
+            return Response(200, encode(MetadataBody(draft.order.metadata)))
 
         return await self._orders.change(call.command, call.caller, id, change)
 

@@ -78,6 +78,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import take_coupon
 from services.orders.records.products import Currency, Item, reserved_key
+from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import bounded, over_budget
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
@@ -277,7 +278,9 @@ class OrderPlacement:
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
-            created = creation(order, ship_to, payment)
+            # The response has the metadata in clear, which saves a read. That response is not stored.
+            sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
+            created = creation(sealed, ship_to, payment)
             return self._attempt(created, requested, products, order, unchanged, terms, limits, is_estimate)
 
         with suppress(_OverEstimate):

@@ -179,7 +179,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
     - `proof_until_ms`: 0, unless the order has a `Proof`. That is deleted at this moment, or when its dispute ends.
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
-    - `metadata`: of other programs (`contracts/metadata.py`). It is not encrypted, but goes with the address too.
+    - `metadata`: of other programs (`contracts/metadata.py`). `text_key` encrypts it too.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
     - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.

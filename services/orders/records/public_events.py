@@ -1,7 +1,7 @@
 """The events of orders, products and stock for other services (`services/shared/events/log.py`).
 
 An order's own history (`EventRecord`) stays for ever, and may quote what people typed. These events have only ids,
-states, numbers and metadata. `contracts/events.py` has their types.
+states, numbers and metadata, which is encrypted for an order (`texts.py`). `contracts/events.py` has their types.
 
 The log also carries the notifications of a change (`News`), which only `emails/following.py` reads.
 """

@@ -45,6 +45,7 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import asdict, replace
 
 import kvstore
+from services.contracts.metadata import merged_metadata
 from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
 from services.contracts.states import IN_FLIGHT, LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.records.declined_cards import OPEN, record_decline
@@ -85,7 +86,7 @@ from services.orders.records.orders import (
 from services.orders.records.prices import give_back_coupon, take_coupon
 from services.orders.records.public_events import EVENT_LOG, customer_news, of_order, placed, shop_news, stock_of_order
 from services.orders.records.stock import stock_writes, units_in_flight
-from services.orders.records.texts import clear_texts, is_same_text, new_text_key, seal_text
+from services.orders.records.texts import clear_texts, is_same_text, metadata_of, new_text_key, seal_text, with_metadata
 from services.orders.records.unpaid_counts import bounded, recount
 from services.orders.rules.bodies import order_of, part_body
 from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
@@ -192,7 +193,8 @@ def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | Non
 def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_address: bool) -> kvstore.Put:
     """Return the job of an order's first payment. `size_bytes` is the size of the order's record. The copy has no
     personal data: the address is a record of its own."""
-    copy: dict[str, Any] = {_COPY: _Copy(order, payment, has_address)} if size_bytes <= _COPY_BYTES_MAX else {}
+    has_copy = size_bytes <= _COPY_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
+    copy: dict[str, Any] = {_COPY: _Copy(order, payment, has_address)} if has_copy else {}
     return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 
@@ -252,6 +254,15 @@ class Draft:
         if self._shop_key is None:
             return stored == text
         return is_same_text(self._shop_key, self.order.id, self.order.text_key, stored, text)
+
+    def change_metadata(self, changes: dict[str, str]) -> None:
+        """Merge changes into the order's metadata. Raises `Problem`: `customer_erased`, `invalid_body`."""
+        assert self._shop_key is not None, "only commands change metadata"
+        if self.order.forget_by_ms:
+            raise Problem("customer_erased", "The customer is erased, so the order takes no more metadata")
+        before = metadata_of(self._shop_key, self.order)
+        if (merged := merged_metadata(before, changes)) != before:
+            self.order = with_metadata(self._shop_key, self.order, merged)
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""

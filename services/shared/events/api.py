@@ -19,7 +19,7 @@ from services.shared.api.paging import Limit, Page, PageQuery
 from services.shared.auth.tokens import Role, Scope, Tokens
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import UNREADABLE_TYPE, Event, EventId
-from services.shared.events.log import Batch, EventLog
+from services.shared.events.log import Batch
 from services.shared.events.subscriptions import (
     TOKEN_PREFIX,
     GivenUpBody,
@@ -55,7 +55,7 @@ def add_event_endpoints(
     """Add the endpoints to the API of a service whose events have these `types`, each with the type of its data."""
     api.event_data = {**types, UNREADABLE_TYPE: dict}
     subscriptions = Subscriptions(store, delivery, types)
-    api.add(EventEndpoints(store, delivery.events, subscriptions, tokens, streams), tag="Events")
+    api.add(EventEndpoints(store, delivery, subscriptions, tokens, streams), tag="Events")
     api.add(SubscriptionEndpoints(subscriptions), tag="Events")
 
 
@@ -90,10 +90,11 @@ class _Reader(NamedTuple):
 
 class EventEndpoints:
     def __init__(
-        self, store: kvstore.Client, log: EventLog, subscriptions: Subscriptions, tokens: Tokens, streams: Streams
+        self, store: kvstore.Client, delivery: Delivery, subscriptions: Subscriptions, tokens: Tokens, streams: Streams
     ) -> None:
         self._store = store
-        self._log = log
+        self._log = delivery.events
+        self._open_texts = delivery.open_texts
         self._subscriptions = subscriptions
         self._tokens = tokens
         self._streams = streams
@@ -131,7 +132,7 @@ class EventEndpoints:
         while True:
             batch = await self._log.resume(self._store, after, _PAGE, wanted)
             after = batch.last.id if batch.last else after
-            yield _frames_of(batch, allowed)
+            yield await self._open_texts(_frames_of(batch, allowed))
             if not batch.has_more:
                 await asyncio.sleep(_GATHER_S)
                 following = batch.revision + 1

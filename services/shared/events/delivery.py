@@ -34,7 +34,7 @@ from services.shared.events.records import (
     subscriptions_in,
     subscriptions_of,
 )
-from services.shared.events.rounds import Outcome, Subscriber, SubscriptionRound, ping, round_in_order
+from services.shared.events.rounds import OpenTexts, Outcome, Subscriber, SubscriptionRound, ping, round_in_order
 from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import from_reserve
@@ -76,9 +76,14 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
     return sent, lag
 
 
+async def _unchanged(body: bytes) -> bytes:
+    return body
+
+
 class Delivery:
     """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`.
-    `before_sweep` lets another reader of the log catch up. If it raises, no event is deleted."""
+    `before_sweep` lets another reader of the log catch up. If it raises, no event is deleted. `open_texts` decrypts
+    what is encrypted in events, for subscriptions and streams."""
 
     def __init__(
         self,
@@ -88,8 +93,10 @@ class Delivery:
         allowed: Networks = (),
         clock_ms: Callable[[], int] = now_ms,
         before_sweep: Callable[[], Awaitable[None]] | None = None,
+        open_texts: OpenTexts = _unchanged,
     ) -> None:
         self.events = events
+        self.open_texts = open_texts
         self.allowed = allowed
         self.clock_ms = clock_ms
         self._store = store
@@ -217,7 +224,7 @@ class Delivery:
                 secrets.append(subscription.old_secret)
             post = partial(send, guarded, subscription.url, secrets)
             one_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
-            outcome = await one_round.run(self.events, subscription.types)
+            outcome = await one_round.run(self.events, subscription.types, self.open_texts)
         elif (configured := self._configured.get(name)) is not None:
             post = partial(send, trusting, configured.url, configured.secrets())
             outcome = await round_in_order(self._store, self.events, progress, configured, post, self.clock_ms)

@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, chain, filterfalse, zip_longest
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -43,6 +44,7 @@ from services.shared.events.records import Progress, SubscriberKeys, Undelivered
 from services.shared.events.sending import Sent
 from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
+from services.shared.store.sealing import SEALED_TEXT
 
 RETRIES_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_PAUSE_MAX_S: Final = 3600
@@ -68,6 +70,7 @@ _REWIND_PAUSE_MAX_S: Final = 600  # as long as a token lives
 _REWINDS_COUNT_MS: Final = 3_600_000  # after this time without one, a rewind is the first again
 
 Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
+OpenTexts = Callable[[bytes], Awaitable[bytes]]  # returns JSON with its encrypted texts decrypted. Raises `KvError`
 
 
 class Subscriber(Struct, frozen=True, kw_only=True):
@@ -182,10 +185,11 @@ class SubscriptionRound:
         self._counts: Counter[str] = Counter()
         self._failure = ""
         self._tried_to = progress.cursor  # the newest of the new events that was sent
+        self._opened: dict[str, Event] = {}  # by id, as they are sent. Held events and dead letters stay encrypted
         self._retry_times: list[int] = []
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
 
-    async def run(self, log: EventLog, types: Collection[str]) -> Outcome:
+    async def run(self, log: EventLog, types: Collection[str], open_texts: OpenTexts) -> Outcome:
         """Send the new events of these types, and the held ones that are due."""
         batch = await log.read(self._store, self._progress.cursor, _EVENTS_MAX, types)
         fitting = _fitting(len(encode(event)) for event in batch.events)
@@ -201,6 +205,9 @@ class SubscriptionRound:
             new.setdefault(event.subject, _Line()).events.append(Undelivered(event, self._clock_ms()))
         blocked = await self._with_held_events(list(new))
         free = [line for subject, line in new.items() if subject not in blocked]
+        stored = encode([one.event for line in (*free, *due.values()) for one in line.events])
+        if SEALED_TEXT in stored:
+            self._opened = {one.id: one for one in msgspec.json.decode(await open_texts(stored), type=list[Event])}
         # New and held events are sent round robin, so neither waits for all of the others if the receiver is slow.
         lines = filter(None, chain.from_iterable(zip_longest(free, due.values())))
         ends_s = time.monotonic() + ROUND_S
@@ -277,7 +284,7 @@ class SubscriptionRound:
                 first = line.events[0]
                 if not line.are_held:
                     self._tried_to = max(self._tried_to, first.event.sequence)
-                failure = (await self._send(first.event, {})).failure
+                failure = (await self._send(self._opened.get(first.event.id, first.event), {})).failure
                 self._counts["failed" if failure else "delivered"] += 1
                 if not failure:
                     self._remove_first(line)

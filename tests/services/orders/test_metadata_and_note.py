@@ -7,6 +7,13 @@ from typing import Any
 
 from jsonschema import Draft202012Validator
 
+import kvstore
+from services.contracts.orders import CaptureMode
+from services.contracts.states import OrderState, PaymentState
+from services.orders.records.orders import Order, Payment, order_key
+from services.orders.records.texts import with_metadata
+from services.orders.rules.draft import creation
+from services.shared.store.sealing import DataKey
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
@@ -69,6 +76,36 @@ async def test_a_note_is_encrypted_and_exported_and_is_erased_with_the_metadata(
     after = str([await paid.get(export, admin), await paid.get(f"{path}/details", admin)])
     for text in ("Ring twice", "visit 17"):
         assert (text in before, text in after) == (True, False)
+
+
+async def test_no_record_has_metadata_in_clear_and_an_erasure_empties_each_copy(paid: PaidShop) -> None:
+    body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "metadata": {"for-grace": "With love"}}
+    key = {"Idempotency-Key": uuid.uuid4().hex}
+    placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
+    guest, subject = Person(placed["order"]["user_id"], "", placed["token"]), f"orders/{placed['order']['id']}"
+    commands = [
+        ("metadata", {"metadata": {"number": "client 17"}}, paid.staff.once()),
+        ("cancel", {}, guest.once()),
+    ]
+
+    async def copies() -> list[Any]:
+        """Send the commands, or retry them. Return the metadata in their responses and in the order's events."""
+        sent = [await paid.shop.orders.post(f"/v1/{subject}/{name}", json=it, headers=h) for name, it, h in commands]
+        return [(await one.json())["metadata"] for one in sent] + [one for _, one in await events_of(paid, subject)]
+
+    assert all(one["for-grace"] == "With love" for one in await copies())
+    stored = b"".join([one.value async for one in paid.shop.store.scan(prefix=b"")])
+    assert not any(text in stored for text in (b"for-grace", b"With love", b"client 17"))
+    await paid.did(guest, f"/v1/{subject}/erase-contact")
+    assert not any(await copies())
+
+
+def test_the_job_of_a_payment_has_no_copy_of_the_key_of_the_metadata() -> None:
+    shop_key = DataKey(0, bytes(32))
+    order = with_metadata(shop_key, Order(1, "1", 1, OrderState.PENDING_PAYMENT, "EUR", (), 1, 1), {"a": "1"})
+    payment = Payment(1, 1, 1, PaymentState.AUTHORISING, 1, "EUR", "tok_ok", CaptureMode.MANUAL, "", 1, 1, "sandbox")
+    puts = [one for one in creation(order, b"", payment) if isinstance(one, kvstore.Put)]
+    assert [one.key for one in puts if b"text_key" in one.value] == [order_key(1)]
 
 
 async def test_the_metadata_of_a_product_survives_writers_that_do_not_know_it(paid: PaidShop) -> None:

@@ -42,7 +42,7 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
         for field in msgspec.structs.fields(one.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
-    names.remove("metadata")  # ids of programs, which events carry in clear. An erasure removes them from the order
+    names.remove("metadata")  # it is encrypted as a whole: `test_metadata_and_note.py`
     assert names - {"text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
 
 
