@@ -20,6 +20,7 @@ help:
 	@echo "  make run              start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
 	@echo "  make shop             start an empty shop of your own in ./my-shop. The first time: make shop EMAIL=you@example.com"
 	@echo "  make shop RESTORE=DIR rebuild ./my-shop from its backups, with KEYS=FILE and perhaps AT=2030-01-31T13:00:00Z"
+	@echo "                        Add TRIAL=1 to rehearse: that copy has no emails, webhooks, payments or backups"
 	@echo "  make check            lint, types, and the tests nearest to your change: an answer in under a minute"
 	@echo "  make test             lint, types and all tests"
 	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
@@ -82,7 +83,10 @@ run: $(VENV)/installed-to-run
 shop: $(VENV)/installed-to-run
 ifeq ($(origin RESTORE),command line)
 	@exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
-	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION")
+	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
+	    $(if $(TRIAL),--trial)
+else ifeq ($(origin TRIAL),command line)
+	@echo "TRIAL=1 needs RESTORE=DIR. To start a trial that you have restored, type: make shop" >&2; exit 2
 else
 	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL"
 endif

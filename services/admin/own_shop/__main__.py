@@ -22,7 +22,9 @@ from services.admin.own_shop.folder import (
     CLIENT_PORT_ABOVE,
     FIRST_ADMIN,
     KEYS,
+    ON_SERVER,
     SETTINGS,
+    TRIAL,
     locked,
     read_settings,
     refuse_installed,
@@ -39,6 +41,8 @@ from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 
 _WELCOME: Final = "welcome"
+# These override the settings and the shell's variables. SHOP_IS_TRIAL stops webhooks (services/shared/events).
+_OF_TRIAL: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 
 
 @click.command()
@@ -52,6 +56,8 @@ _WELCOME: Final = "welcome"
 def main(email: str, directory: Path, port: int, store_port: int) -> None:
     """Run a shop of your own until Ctrl-C. It is empty at the first start."""
     refuse_installed(directory)
+    if (directory / TRIAL).exists() and ON_SERVER.exists():
+        sys.exit("This server's proxy would show the trial to your customers. Rehearse on another machine.")
     if (directory / FIRST_ADMIN).exists():
         email = ""
     elif email_or_none(email) is None:
@@ -88,7 +94,7 @@ def load_settings() -> dict[str, str]:
     """Add the settings of the working directory to the environment, check them, and return all variables. Raises
     OSError, ValueError, `CannotServe` and `kvstore.StartupError`."""
     sys.path.insert(0, os.getcwd())  # a provider is loaded as the services load it: from here, with the settings
-    os.environ.update(read_settings(SETTINGS))
+    os.environ.update(read_settings(SETTINGS) | (_OF_TRIAL if TRIAL.exists() else {}))
     make_private_directory(Path("overlay"))
     check_folder(Path(os.environ.setdefault("SHOP_OVERLAY", "overlay")))
     shop_zone()  # it refuses a wrong name
@@ -101,6 +107,9 @@ def load_settings() -> dict[str, str]:
 
 def prepare_backups(directory: Path, target: str) -> None:
     """Make the keys, and print what the owner has to do. A missing disk must not keep the shop closed."""
+    if TRIAL.exists():
+        click.echo(f"This is a trial: no emails, webhooks, payments or backups. Afterwards, delete {directory}.")
+        return
     make_keys(Path())
     if not FIRST_ADMIN.exists():  # a backup needs this list. Later, a new one would hide that the right one is lost
         open(ERASURES, "ab", opener=private).close()
@@ -160,6 +169,8 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
             ["services.admin.own_shop.welcome", store.endpoints, email, str(FIRST_ADMIN), pages, users, orders]
         ),
     }
+    if TRIAL.exists():
+        del commands["worker"], commands["backup"]
     return {name: f"{shlex.quote(sys.executable)} -m {command}" for name, command in commands.items()}
 
 

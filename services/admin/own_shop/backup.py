@@ -38,6 +38,9 @@ _DAY_S: Final = 24 * 3600
 _KEEP_S: Final = 7 * _DAY_S
 _POLL_S: Final = 1.0  # an erasure is as safe as an order
 _RETRY_S: Final = 10.0  # from the start of one attempt to the next, because each starts processes
+_BASES_A_DAY_MAX: Final = 3  # a bad disk fails each check, and must not be filled with new bases
+_NEW_BASE_S: Final = 10  # the follower's interval while a base is needed. It is restarted before a second one is due
+_FSTAB: Final = Path("/etc/fstab")
 
 log = structlog.get_logger("services.backup")
 
@@ -50,6 +53,7 @@ class Backup:
         self._keys = Keys(folder / KEYS)
         self._saved: object = None  # what the newest archive was made of
         self._is_damaged = False
+        self._suspect_ms: tuple[int, ...] = ()  # the time of the newest base, if a check has failed
 
     async def run(self) -> None:
         """Work until the task is cancelled. After a failure, report it, and begin again."""
@@ -67,18 +71,54 @@ class Backup:
         """Return the directory to write to. Its name depends on the mount point: if the disk is mounted late, the
         follower of the bare directory must fail, and not overwrite the disk's manifest with its own."""
         target = self._target.resolve()
-        mount = next(filter(os.path.ismount, (target, *target.parents)))
-        place = hashlib.sha256(bytes(mount) + bytes(target)).hexdigest()[:8]
+        place = hashlib.sha256(bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
         return target / self._keys.shop / f"{cluster_id}-{place}"
 
-    async def _follow(self, store: kvstore.Client, generation: Path) -> None:
-        if self._target != self._local and not self._target.is_dir():
+    def require_disk(self) -> None:
+        """Raise `kvstore.StartupError` if the disk of the backups is missing: files under its bare mount point would
+        be hidden later, and never expire. Mount points are known from /etc/fstab, and from earlier calls."""
+        if self._target == self._local:
+            return
+        if not self._target.is_dir():
             raise kvstore.StartupError(f"BACKUP_DIRECTORY {self._target} is missing: mount its disk, or make it")
-        options = ("--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
-        async with self._kvstore("--follow", generation / "store", *options) as follower, asyncio.TaskGroup() as tasks:
+        target, seen = self._target.resolve(), self._local / "mount-points"
+        mount, known, fstab = _mount_point(target), _lines(seen), map(str.split, _lines(_FSTAB))
+        # A bind mount within one file system looks like no mount.
+        listed = [row[1] for row in fstab if len(row) > 3 and row[0][0] != "#" and "bind" not in row[3]]
+        for point in map(Path, known + listed):
+            if target.is_relative_to(point) and mount in point.parents:
+                why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
+                raise kvstore.StartupError(f"{why}. If that disk is gone, remove it from {_FSTAB} and {seen}")
+        if str(mount) not in known:
+            with suppress(OSError):  # a full system disk must not stop the backups
+                make_private_directory(self._local)
+                replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
+
+    def needs_base(self, generation: Path) -> bool:
+        """Return whether a check has failed since the newest base, and the day's limit allows another one."""
+        if not self._suspect_ms:
+            return False
+        now = Generation.read(generation)
+        of_day = [one for one in now.bases_ms if 0 <= now.last_ms - one < _DAY_S * 1000]
+        return now.bases_ms[-1:] == self._suspect_ms and len(of_day) < _BASES_A_DAY_MAX
+
+    async def _follow(self, store: kvstore.Client, generation: Path) -> None:
+        self.require_disk()
+        async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_checking(generation))
+            while True:
+                await self._run_follower(store, generation, self.needs_base(generation))
+
+    async def _run_follower(self, store: kvstore.Client, generation: Path, needs_base: bool) -> None:
+        """Run the follower until `needs_base` changes. Raises OSError and `kvstore.StartupError`."""
+        every = f"--base-every={_NEW_BASE_S if needs_base else _DAY_S}s"
+        options = (every, "--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
+        async with self._kvstore("--follow", generation / "store", *options) as follower:
             last_problem = ""
             while follower.returncode is None:
+                if self.needs_base(generation) != needs_base:
+                    return
+                self.require_disk()
                 problem = self.save_files(generation)  # the store is still saved if this fails
                 if problem and problem != last_problem:
                     log.error("the shop's files cannot be saved now", error=problem)
@@ -122,8 +162,9 @@ class Backup:
             except (OSError, kvstore.StartupError) as error:
                 log.error("the check of the backups has failed", error=str(error))
                 self._is_damaged, self._saved = True, None
+                self._suspect_ms = Generation.read(generation).bases_ms[-1:]
             else:
-                self._is_damaged = False
+                self._is_damaged, self._suspect_ms = False, ()
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
@@ -161,6 +202,14 @@ class Backup:
             with suppress(ProcessLookupError):
                 child.terminate()
             await child.wait()
+
+
+def _mount_point(path: Path) -> Path:
+    return next(filter(os.path.ismount, (path, *path.parents)))
+
+
+def _lines(path: Path) -> list[str]:
+    return os.fsdecode(path.read_bytes()).splitlines() if os.access(path, os.R_OK) else []
 
 
 async def _cluster_id(store: kvstore.Client) -> str:

@@ -5,6 +5,7 @@
 | `settings.env` | the owner's variables for payments and emails. The first start makes it |
 | `overlay/` | the owner's templates, styles and translations |
 | `backup-keys` | the keys of the backups (`archive.py`) |
+| `trial` | nothing. It says that this is a trial restore, which must not act as the real shop |
 | `data/` | the store, its access keys, the secrets and the logs, as `make run` has them |
 | `data/admin` | nothing. It says that the first admin has got an account |
 """
@@ -28,6 +29,7 @@ FIRST_ADMIN: Final = FIRST.directory / "admin"
 TOKEN: Final = FIRST.directory / "token"
 ON_SERVER: Final = Path("/srv/shop")
 MOVED: Final = Path("moved-to-server")
+TRIAL: Final = Path("trial")
 KVSTORE: Final = (sys.executable, "-m", "kvstore.cli.main")
 CLIENT_PORT_ABOVE: Final = 10  # `kvstore dev` listens for clients this far above its base port
 _NEW_SETTINGS: Final = """\

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
+import shlex
 import shutil
 import subprocess
 import time
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -26,6 +29,7 @@ from services.admin.own_shop.folder import (
     ON_SERVER,
     SETTINGS,
     TOKEN,
+    TRIAL,
     local_backups,
     locked,
     read_settings,
@@ -34,9 +38,14 @@ from services.admin.own_shop.folder import (
     set_setting,
 )
 from services.shared.command_line import Command
-from services.shared.private_files import make_private_directory, replace_file, sync_directory
+from services.shared.private_files import SECRETS, make_private_directory, replace_file, sync_directory
 
 _CLOCKS_DIFFER_S = 60  # as for `kvstore restore`
+_WATCH_S = 3.0  # the follower of a running shop replaces its manifest about once a second
+# A trial keeps only these settings, because any other may be a credential.
+_TRIAL_SETTINGS = (
+    r"SHOP_(LANGUAGE|TIME_ZONE|OVERLAY)|BANK_TRANSFER_INSTRUCTIONS|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
+)
 
 
 @click.command(cls=Command)
@@ -44,11 +53,13 @@ _CLOCKS_DIFFER_S = 60  # as for `kvstore restore`
 @click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the file {KEYS}.")
 @click.option("--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A moment, such as 2030-01-31T13:00:00Z.")
 @click.option("--revision", type=int, help="If a backup is damaged, the revision that the error names.")
+@click.option("--trial", is_flag=True, help="Make a copy without emails, webhooks, payments and backups.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 def main(
-    source: Path, keys_file: Path, at: datetime | None, revision: int | None, directory: Path, store_port: int
-) -> None:
+    source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool, directory: Path,
+    store_port: int,
+) -> None:  # fmt: skip
     """Restore a shop: its newest state, or that of a moment."""
     if directory != ON_SERVER:  # only `server.py` names it, and has stopped the units
         refuse_installed(directory)
@@ -65,6 +76,10 @@ def main(
         raise kvstore.StartupError(f"{why}. Check both names, and that the disk is mounted", code="key_unusable")
     draft = Path(f"{folder}.restoring")
     with locked(folder):
+        if not trial:
+            _refuse_running(source / keys.shop)
+        elif folder.exists() and not (folder / TRIAL).exists():
+            raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
         if draft.exists():
             shutil.rmtree(draft)
         try:
@@ -72,7 +87,9 @@ def main(
             for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
                 make_private_directory((draft / name).parent)
                 replace_file(draft / name, content)
-            if source != folder / (read_settings(draft / SETTINGS).get("BACKUP_DIRECTORY") or local_backups(folder)):
+            if trial:
+                _make_trial(draft)
+            elif source != folder / (read_settings(draft / SETTINGS).get("BACKUP_DIRECTORY") or local_backups(folder)):
                 set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
             moment = _restore_store(state, draft, store_port)
             if folder.exists():
@@ -81,7 +98,35 @@ def main(
             sync_directory(folder.parent)
         finally:
             shutil.rmtree(draft, ignore_errors=True)
-    click.echo(f"{directory} has your shop as it was at {moment}. When it starts, its backups go on in {source}.")
+    then = "It is a trial: `make shop` starts it" if trial else f"When it starts, its backups go on in {source}"
+    click.echo(f"{directory} has your shop as it was at {moment}. {then}.")
+
+
+def _refuse_running(backups: Path) -> None:
+    """Raise `kvstore.StartupError` if a shop still writes to these backups. Their age would not tell: clocks differ,
+    and a restore may come seconds after a crash."""
+
+    def manifests() -> set[bytes]:
+        found = set()
+        for path in backups.glob("*/store/MANIFEST"):
+            with suppress(OSError):  # a base can be restored without it
+                found.add(path.read_bytes())
+        return found
+
+    before = manifests()
+    time.sleep(_WATCH_S)
+    if manifests() - before:
+        why = f"the shop still runs, and writes to {backups}. Two shops would both send emails and refunds"
+        raise kvstore.StartupError(f"{why}: stop it, or rehearse with `make shop RESTORE=… TRIAL=1`")
+
+
+def _make_trial(folder: Path) -> None:
+    """Mark a restored folder as a trial, and remove its credentials, except those that decrypt its records."""
+    replace_file(folder / TRIAL, b"")
+    kept = [pair for pair in read_settings(folder / SETTINGS).items() if re.fullmatch(_TRIAL_SETTINGS, pair[0])]
+    replace_file(folder / SETTINGS, "".join(f"{name}={shlex.quote(value)}\n" for name, value in kept).encode())
+    for path in {*(folder / SECRETS).glob("*")} - {folder / name for name in MASTER_KEYS}:
+        path.unlink()
 
 
 def _choose(generations: list[Generation], at: datetime | None, revision: int | None) -> list[str]:
@@ -113,7 +158,7 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
         for name in (ERASURES, *MASTER_KEYS):
             merge(name, older.get(name, b""))
     for replaced in (folder, *set_aside(folder)):  # it may have run on after its backup had failed
-        if (replaced / ERASURES).exists():
+        if (replaced / ERASURES).exists() and not (replaced / TRIAL).exists():
             merge(ERASURES, (replaced / ERASURES).read_bytes())
     return files
 

@@ -32,6 +32,7 @@ from services.admin.own_shop.folder import (
     ON_SERVER,
     SETTINGS,
     TOKEN,
+    TRIAL,
     local_backups,
     locked,
     read_settings,
@@ -89,6 +90,8 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
         check_ports(8000, 7411)
         if (folder := my_shop.resolve()) == ON_SERVER:
             raise kvstore.StartupError(f"{ON_SERVER} is missing: mount its disk, or restore the shop")
+    if (folder / TRIAL).exists():
+        raise kvstore.StartupError(f"{folder} is a trial, and cannot be installed: delete it, and use `restore`")
     email = "" if (folder / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
     if email and email_or_none(email) is None:
         raise click.UsageError("--email must be like you@example.com")
@@ -172,8 +175,8 @@ def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dic
     elif backups and not os.path.isdir(backups):
         raise click.UsageError(f"there is no directory {backups}: mount its disk, or make it")
     # The hardened unit cannot see these directories, and its file cannot name these characters.
-    if backups and not re.fullmatch(r'/(?!(home|root|tmp|var/tmp)(/|$))[^"%\\\n]+', backups):
-        where = "a full path like /mnt/disk, outside /home, /root and /tmp"
+    if backups and not re.fullmatch(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+', backups):
+        where = "a full path like /mnt/disk, outside /etc, /home, /root, /tmp, /var/lib and /var/log"
         raise click.UsageError(f"the backups cannot go to {backups}. Type `install --backups` with {where}")
     return {"SHOP_URL": f"https://{host}", "BACKUP_DIRECTORY": backups}
 

@@ -6,6 +6,7 @@
 - **Slow receivers** get `TIMEOUT_S` for everything. DNS lookups run in a dedicated thread pool.
 - **Endless responses.** The body of a response is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
 - **Redirects** are failures. No cookie is kept, and no proxy is used.
+- **A trial restore** (`SHOP_IS_TRIAL`) has the real shop's subscriptions, so it reaches only its own machine.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from yarl import URL
 from services.shared.authorities import for_aiohttp
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
+from services.shared.private_files import variable
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
@@ -141,7 +143,7 @@ async def webhook_session(
             is_good = is_allowed(ip_address(host), allowed)
         except ValueError:  # a spelling such as 2130706433, which only the system understands
             is_good = False
-        if not is_good:
+        if not is_good or (variable("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
             raise _InternalAddress
         return socket.socket(family, kind, protocol)
 

@@ -6,17 +6,21 @@ import asyncio
 import os
 import re
 import shutil
+import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import patch
 
+import aiohttp
 import pytest
 from click.testing import CliRunner
 
 import kvstore
 from kvstore.backup.directory import Base, DirectoryWriter
-from services.admin.own_shop import backup, restore
+from services.admin.own_shop import backup, restore, server
+from services.admin.own_shop.__main__ import _processes, load_settings
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
@@ -27,12 +31,13 @@ from services.admin.own_shop.archive import (
     is_restorable,
     make_keys,
 )
-from services.admin.own_shop.folder import KEYS, SETTINGS, locked, read_settings, set_aside
+from services.admin.own_shop.folder import KEYS, SETTINGS, TRIAL, locked, read_settings, set_aside
 from services.contracts.shop import Alarm
 from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, read_backup, watch_backups
 from services.orders.records.settings import alert_key
+from services.shared.events.sending import EVERYWHERE, is_internal_failure, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from tests.support.patience import PATIENCE_S, until
@@ -90,6 +95,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
         monkeypatch.delenv(Path(name).name, raising=False)
     monkeypatch.setenv("KVSTORE_CLUSTER_FILE", "none")
     monkeypatch.setattr(backup, "_POLL_S", 0.05)
+    monkeypatch.setattr(backup, "_NEW_BASE_S", 1)
+    monkeypatch.setattr(restore, "_WATCH_S", 0)
     return Machine(tmp_path)
 
 
@@ -175,13 +182,86 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
     assert read_settings(machine.folder / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
 
-def write_manifest(generation: Path, days_ago: float) -> None:
+async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One test, because both need a running node."""
+    check, trial = machine.backup.check, machine.path / "trial"
+
+    async def damage_and_check(generation: Path) -> None:
+        min(generation.glob("store/*.base")).write_bytes(b"damaged")
+        await check(generation)
+
+    monkeypatch.setattr(machine.backup, "check", damage_and_check)
+    machine.write("settings.env", "MAIL_URL=smtp://hush PAYMENT_PROVIDERS=stripe OWN_KEY=hush SHOP_LANGUAGE=de")
+    machine.write("data/secrets/STRIPE_API_KEY", "hush")
+    async with machine.run():
+        await until(lambda: is_restorable(machine.generation) and Generation.read(machine.generation).bases_ms[1:])
+        assert not machine.backup.needs_base(machine.generation)
+    assert "must not replace the shop" in machine.restore("--trial", code=1)
+    machine.restore("--trial", "--directory", str(trial))
+    assert read_settings(trial / SETTINGS) == {"SHOP_LANGUAGE": "de"}
+    assert sorted(trial.glob("data/secrets/*")) == sorted(trial / name for name in MASTER_KEYS)
+
+    monkeypatch.setattr(server, "ON_SERVER", machine.path / "srv")
+    monkeypatch.setattr(server, "check_ports", lambda *ports: None)
+    assert "is a trial" in CliRunner().invoke(server.install, ["--my-shop", str(trial)]).output
+    monkeypatch.chdir(trial)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    shutil.copy(machine.folder / SETTINGS, trial)
+    with patch.dict(os.environ):
+        variables = await asyncio.to_thread(load_settings)
+        assert variables["MAIL_URL"] == variables["PAYMENT_PROVIDERS"] == ""
+        assert not {"worker", "backup"} & set(_processes(variables, "", 8000, 7411))
+        async with webhook_session(EVERYWHERE) as session:
+            with pytest.raises(aiohttp.ClientError) as raised:
+                await session.post("http://0.0.0.0:1")
+        assert is_internal_failure(raised.value)
+
+    (trial / ERASURES).write_text("only tried\n")
+    machine.restore("--directory", str(trial))
+    assert (trial / ERASURES).read_text() == "first\n"
+    assert not (trial / TRIAL).exists()
+
+
+def write_manifest(generation: Path, days_ago: float, bases: int = 1) -> None:
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
         writer.manifest.chains.clear()
         writer.begin_chain((1, 0), time_ms, 0)
-        writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
+        writer.chain.bases += [Base(1, b"", 1, time_ms, b"")] * bases
         writer.commit()
+
+
+@pytest.mark.parametrize(("bases", "needs_base"), [(2, True), (3, False)])
+def test_a_bad_disk_is_not_filled_with_bases(machine: Machine, bases: int, needs_base: bool) -> None:
+    write_manifest(machine.disk, days_ago=0, bases=bases)
+    machine.backup._suspect_ms = Generation.read(machine.disk).bases_ms[-1:]
+    assert machine.backup.needs_base(machine.disk) is needs_base
+
+
+def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
+    assert machine.backup.save_files(generation) == ""
+    with patch("time.sleep", lambda _: write_manifest(generation, days_ago=0)):
+        assert "the shop still runs" in machine.restore(code=1)
+
+
+@pytest.mark.parametrize("is_in_fstab", [True, False])
+async def test_nothing_is_written_under_a_bare_mount_point(
+    machine: Machine, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_in_fstab: bool
+) -> None:
+    monkeypatch.setattr(backup, "_FSTAB", fstab := machine.path / "fstab")
+    fstab.write_text(f"#/dev/b {machine.disk} ext4 nofail\n/dev/a / ext4 defaults\n/dev/c /other ext4 nofail\n")
+    machine.backup.require_disk()
+    if is_in_fstab:
+        fstab.write_text(fstab.read_text()[1:])
+    else:
+        with patch("os.path.ismount", machine.disk.samefile):
+            machine.backup.require_disk()
+    with pytest.raises(kvstore.StartupError, match="no disk is mounted"):
+        await asyncio.wait_for(machine.backup._follow(store, machine.backup.generation("cluster")), PATIENCE_S)
+    assert not any(machine.disk.iterdir())
 
 
 def test_a_wrong_clock_does_not_make_old_backups_the_newest(machine: Machine) -> None:
