@@ -4,7 +4,7 @@
 |---|---|
 | `session.ended` | the session's revocation markers (`services/shared/auth/ended_sessions.py`) |
 | `session.all_ended` | the markers that refuse all older tokens, and the restore (`records/restores.py`) |
-| `account.role_changed` | the disabled API keys of a former admin (`staff/api_keys.py`) |
+| `account.role_changed` | a former admin's marker, disabled API keys and suspended subscriptions |
 | `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
@@ -40,7 +40,9 @@ from services.orders.rules.draft import FORGET_ORDER
 from services.orders.staff.api_keys import ApiKeys
 from services.shared.api.endpoints import Call, post
 from services.shared.auth.ended_sessions import EndedSessions
+from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
+from services.shared.events.records import Grant, suspend_subscriptions
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.http.in_flight import read_body
@@ -48,7 +50,7 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode, write
-from services.shared.store.sessions import signed_out_key
+from services.shared.store.sessions import former_admin_key, signed_out_key
 from services.shared.work import jobs
 
 POSITION: Final = b"orders/user-events"
@@ -108,7 +110,7 @@ class UserEventEndpoints:
             if isinstance(data, events.AccountBlocked) and not _has(position, event.id):
                 await follow_account(self._store, txn, data)
             if isinstance(data, events.RoleChanged) and not _has(position, event.id):
-                await self._api_keys.follow_role(txn, data.user_id, data.role)
+                await self._follow_role(txn, data.user_id, data.role)
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):
@@ -149,7 +151,7 @@ class UserEventEndpoints:
         elif isinstance(data, events.AllSessionsEnded):
             write(txn, self._ended.marks_of_all(_issued_before_s(data)))
             period = range(data.known_until_ms, data.ended_ms)  # an admin of that period may be none any more
-            await self._api_keys.disable(txn, ApiKeyState.RESTORED, lambda key: key.created_ms in period)
+            await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
             restore = restore_in(await txn.get(RESTORE_KEY))
             if data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms):
                 lost = Lost(data.known_until_ms, data.ended_ms).after(restore.accounts)
@@ -161,12 +163,25 @@ class UserEventEndpoints:
                 job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=by_ms, tokens_gone_ms=gone_ms)
                 write(txn, [kvstore.Put(mark, b""), job, from_reserve(Service.ORDERS)])
                 # An admin loses the role first. But a restore of the accounts repeats only the erasure.
-                await self._api_keys.disable(txn, ApiKeyState.ADMIN_LEFT, lambda key: key.created_by == data.user_id)
+                await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == data.user_id)
         elif isinstance(data, events.GuestErased):
             job = jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id), by_ms=data.addresses_until_ms)
             write(txn, [job, from_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactErased):
             write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), from_reserve(Service.ORDERS)])
+
+    async def _follow_role(self, txn: kvstore.Transaction, user_id: int, role: Role) -> None:
+        marker = former_admin_key(Service.ORDERS, user_id)
+        if role is Role.ADMIN:
+            txn.delete(marker)
+        else:
+            txn.put(marker, b"", lease=kvstore.lease_for(TOKEN_GONE_AFTER_S))
+            await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == user_id)
+
+    async def _revoke(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
+        """Revoke all access that depends on a void grant, within `txn`."""
+        await self._api_keys.disable(txn, why, is_void)
+        await suspend_subscriptions(txn, Service.ORDERS, is_void)
 
 
 def _has(position: str, event_id: str) -> bool:

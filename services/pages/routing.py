@@ -20,7 +20,7 @@ has sent it. There is one exception, so that a visitor who only looks needs no c
 |---|---|
 | it is refused | the page, with all that was typed |
 | its token is old, but it is from our page in this browser | the same. Nothing is done |
-| its author is no longer signed in | the page to sign in, and then the same (`held_forms.py`) |
+| its author has to sign in again | the page to sign in, and then the same (`held_forms.py`) |
 | a service is unavailable, or a limit is reached | a button that sends the same form again |
 | the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
 """
@@ -71,7 +71,7 @@ _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
 _SIGN_IN_BYTES: Final = 4096  # the other fields of the form to sign in
 _READS: Final = ("GET", "HEAD")
-_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
+_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required", "sign_in_too_old"})
 
 log = structlog.get_logger("services.pages")
 

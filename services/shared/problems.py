@@ -41,6 +41,7 @@ PROBLEMS: dict[str, Kind] = {
     "authentication_required": Kind(401, "Sign in first"),
     "invalid_token": Kind(401, "The access token is not valid"),
     "token_expired": Kind(401, "The access token has expired"),
+    "sign_in_too_old": Kind(401, "This needs a recent sign-in"),
     "keys_unavailable": Kind(503, "The access token cannot be verified now", retryable=True),
     "wrong_credentials": Kind(401, "Email or password is wrong"),
     "code_required": Kind(403, "This account needs a code of its second factor"),

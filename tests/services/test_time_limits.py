@@ -146,7 +146,7 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
     assert await refusal(forged(sid="phone")) == "invalid_token"
     clock.now_s = 1604.0
     caller = await tokens.verify(header)
-    assert caller == tokens.known(header) == Caller(7, Role.STAFF, "desk", 1605, 1000)
+    assert caller == tokens.known(header) == Caller(7, Role.STAFF, "desk", 1605, 1000, signed_in_s=1000)
     assert await tokens.is_still_good(caller)
     clock.now_s = 1605.0
     assert not await tokens.is_still_good(caller)

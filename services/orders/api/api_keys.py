@@ -29,7 +29,14 @@ class ApiKeyEndpoints:
     def __init__(self, keys: ApiKeys) -> None:
         self._keys = keys
 
-    @post("/v1/api-keys", {201: ApiKeyBody}, access=Access.ADMIN, idempotent=True, problems=("too_many_api_keys",))
+    @post(
+        "/v1/api-keys",
+        {201: ApiKeyBody},
+        access=Access.ADMIN,
+        grants_access=True,
+        idempotent=True,
+        problems=("too_many_api_keys",),
+    )
     async def create_api_key(self, call: Call, body: ApiKeyInput) -> Response:
         """Create an API key for a program
 

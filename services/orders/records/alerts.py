@@ -2,9 +2,11 @@
 
     await raise_alert(store, Alarm.UNPAID_ORDERS)
 
-An alert is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
-kind (`emails/owner.py`). A new kind needs words in `ALERTS` of `services/pages/wording.py`. The email has a general
-sentence for it, unless the template `owner-summary` has a better one.
+The back office shows an alert for `SHOWN_MS`. The owner gets an email, at most once a day for each kind
+(`emails/owner.py`). `raise_alert` also writes a log line, and `put_alert` does not.
+
+A new kind needs words in `ALERTS` of `services/pages/wording.py`. The email has a general sentence for it, unless the
+template `owner-summary` has a better one.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """API keys: a program acts as staff, but only at the endpoints that declare one of its key's scopes.
 
-| key, below `orders/` | holds |
-|---|---|
-| `api-key/{id}` | `ApiKey` |
-| `former-admin/{user}` | nothing. The user has just lost the role, and may still have a valid token |
+Each key is an `ApiKey` in the record `orders/api-key/{id}`.
 
 Rules
 1. A secret is `kvapi_{id}_{random}_{HMAC}`. The HMAC refuses a forged one without a read. The store has only a hash.
@@ -12,7 +9,8 @@ Rules
 4. A record from a backup is never accepted, because the key may have been revoked since. So never write an active
    key a second time: it would no longer look restored.
 5. The admin who created a key has seen its secret, so the key is disabled when they lose the role.
-6. A key outlives the session that created it, which may be a stolen one. So each new key alerts the owner.
+6. A key outlives the session that created it, which may be a stolen one. So its creation needs a recent sign-in, and
+   alerts the owner.
 """
 
 from __future__ import annotations
@@ -32,15 +30,8 @@ from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
 from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.damage import readable
 from services.shared.auth.ended_sessions import EndedSessions
-from services.shared.auth.tokens import (
-    API_KEY_START,
-    TOKEN_GONE_AFTER_S,
-    TOKEN_TTL_S,
-    Caller,
-    Role,
-    Scope,
-    token_problem,
-)
+from services.shared.auth.tokens import API_KEY_START, TOKEN_TTL_S, Caller, Role, Scope, token_problem
+from services.shared.events.records import Grant
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
@@ -53,7 +44,6 @@ API_KEYS: Final = b"orders/api-key/"
 KEYS_MAX: Final = 100  # so that one response lists them all, and one transaction can disable them all
 _END: Final = kvstore.prefix_end(API_KEYS)
 _KEY: Final = API_KEYS + b"%d"
-_FORMER_ADMIN: Final = b"orders/former-admin/%d"
 _WHY_DISABLED: Final = {
     ApiKeyState.RESTORED: "A restore from backup has disabled this API key",
     ApiKeyState.ADMIN_LEFT: "The admin who created this API key has lost the role",
@@ -104,20 +94,18 @@ class ApiKeys:
         return sorted(map(_body, keys), key=lambda key: key.created_at)
 
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
-        """Create a key. The stored response lacks the secret. Raises `Problem`: `too_many_api_keys`, `forbidden`."""
+        """Create a key. The stored response lacks the secret. Raises `Problem` `too_many_api_keys`."""
         key_id = secrets.choice(API_KEY_IDS)
         secret = await self._signed(f"{API_KEY_START}{key_id}_{secrets.token_hex(16)}")
         key = ApiKey(key_id, name, tuple(one for one in Scope if one in scopes), _hash(secret), admin, now_ms())
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            if await self._store.get(_FORMER_ADMIN % admin) is not None:
-                raise Problem("forbidden", "You are no longer an admin")
             if len(await self.read_all()) >= KEYS_MAX:
                 raise Problem("too_many_api_keys", f"There may be at most {KEYS_MAX}: revoke one first")
             has_room = kvstore.Compare(API_KEYS, kvstore.Target.COUNT, kvstore.Relation.LESS, KEYS_MAX, _END)
             return Attempt(
                 Response(201, encode(_body(key))),
-                [has_room, kvstore.absent(_KEY % key_id), kvstore.absent(_FORMER_ADMIN % admin)],
+                [has_room, kvstore.absent(_KEY % key_id)],
                 [kvstore.Put(_KEY % key_id, encode(key)), put_alert(Alarm.API_KEY_CREATED)],
                 change=Change(target=f"api-keys/{key_id}", after={"name": name, "scopes": key.scopes}),
             )
@@ -136,19 +124,10 @@ class ApiKeys:
 
         return await command.run(self._store, prepare)
 
-    async def follow_role(self, txn: kvstore.Transaction, user_id: int, role: Role) -> None:
-        """Apply a user's new role within `txn`. Their sessions are revoked by later events, and the marker keeps them
-        from creating a key until then."""
-        if role is Role.ADMIN:
-            txn.delete(_FORMER_ADMIN % user_id)
-        else:
-            txn.put(_FORMER_ADMIN % user_id, b"", lease=kvstore.lease_for(TOKEN_GONE_AFTER_S))
-            await self.disable(txn, ApiKeyState.ADMIN_LEFT, lambda key: key.created_by == user_id)
-
-    async def disable(self, txn: kvstore.Transaction, why: ApiKeyState, matches: Callable[[ApiKey], bool]) -> None:
-        """Disable the matching keys within `txn`. They stay in the list, so that admins see what to replace."""
+    async def disable(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
+        """Disable the keys whose grant is void, within `txn`. They stay listed, so that admins see what to replace."""
         for key in await self._keys_in(await txn.range(prefix=API_KEYS)):
-            if matches(key) and key.state is ApiKeyState.ACTIVE:
+            if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
                 txn.put(_KEY % key.id, encode(replace(key, state=why)))
                 write(txn, self._ended.marks([key.session_id]))
 

@@ -1,8 +1,8 @@
-"""Keeps what was typed into a form whose author is no longer signed in.
+"""Keeps what was typed into a form whose author has to sign in again.
 
-The session may have expired, or somebody else may have signed in in another tab. Then the response to the form is the
-page to sign in. Its hidden field `held` has the form, encrypted, and without passwords. So the server keeps nothing,
-and the next person at this browser cannot read it.
+The session may have expired, the action may need a recent sign-in, or somebody else may have signed in in another tab.
+Then the response to the form is the page to sign in. Its hidden field `held` has the form, encrypted, and without
+passwords. So the server keeps nothing, and the next person at this browser cannot read it.
 
 After the sign-in, the browser sends `held` to the form's own page. If its author is signed in, the page comes with all
 that was typed. A held form is never carried out: its author checks it, and sends it again.

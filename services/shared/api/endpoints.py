@@ -89,6 +89,9 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The declaration of one endpoint.
 
     - `scope`: API keys with this scope may use the endpoint, as staff. Without it, no key has any right here.
+    - `grants_access`: the command gives access that outlives the session, such as an API key. The session may be a
+      stolen one, so the admin must have signed in recently. That also holds for a retry, whose stored response may have
+      a secret. The refusal is not stored, so the same idempotency key works after a new sign-in.
     - `problems`: the codes that the handler itself may raise.
     - `reads_token`: if it is false, an Authorization header is ignored. That is for requests such as a sign-in, where
       clients may still send an expired token.
@@ -104,6 +107,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     handler: Handler
     access: Access = Access.ANYONE
     scope: Scope | None = None
+    grants_access: bool = False
     reads_token: bool = True
     checks_token: bool = False
     signed: bool = False
@@ -123,6 +127,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert self.reads_token or is_open, f"{path} needs a token to know its caller"
         assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
         assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
+        assert not self.grants_access or (self.idempotent and self.access is Access.ADMIN), f"{path}: no admin command"
         assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
         assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
 
@@ -144,6 +149,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
             codes |= _WITH_TOKEN
         if self.access is not Access.ANYONE:
             codes |= {"authentication_required", "forbidden"}
+        if self.grants_access:
+            codes.add("sign_in_too_old")
         if self.parameters:
             codes.add("not_found")
         if self.query is not None or self.creates:
@@ -343,6 +350,8 @@ class Api:
                 call._caller = None  # it sees what everybody sees
             if roles is not None and call.caller.role not in roles:
                 raise Problem("forbidden", f"This is for {declared.access}")
+            if declared.grants_access:
+                self._tokens.check_recent_sign_in(call.caller)
             arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
             if read_query is not None:
                 arguments["query"] = read_query(request)
@@ -358,6 +367,7 @@ class Api:
                     _filled(target, arguments),
                     origin_of(request),
                     call._caller.api_key,
+                    declared.grants_access,
                 )
             if body_reader is not None:
                 body = arguments["body"] = await body_reader.read(request)

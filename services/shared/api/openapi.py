@@ -17,7 +17,7 @@ from services.shared.api.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bou
 from services.shared.api.etags import IF_MATCH_PATTERN
 from services.shared.api.openapi_links import links_of
 from services.shared.api.uploads import ANY_BYTES, Media
-from services.shared.auth.tokens import Audience
+from services.shared.auth.tokens import RECENT_SIGN_IN_S, Audience
 from services.shared.problems import PROBLEMS, ProblemBody
 from services.shared.store.records import encode
 
@@ -191,6 +191,8 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
         "security": _security(declared),
     }
     who = "" if declared.access in (Access.ANYONE, Access.SIGNED_IN) else f"For {declared.access}."
+    if declared.grants_access:
+        who += f" The sign-in must be at most {RECENT_SIGN_IN_S} seconds old."
     if declared.scope is not None and api.takes_keys:
         operation["security"].append({"apiKey": [declared.scope.value]})
         who = f"{who} Scope for API keys: `{declared.scope}`.".lstrip()

@@ -11,6 +11,8 @@ Rules
 3. Tokens of a revoked session are refused. `ended_sessions.py` says how soon.
 4. A token is verified once, and then cached until it expires. The cache has a limit, its key is the whole token with
    the signature, and it is cleared when a key is removed.
+5. The claim `auth_time` is the time of the session's sign-in, and a refresh does not renew it. So a recent one proves
+   the password, also to a service that never sees passwords (step-up authentication, RFC 9470).
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from services.shared.store.ids import parse_id
 from services.shared.store.owners import Service
 
 TOKEN_TTL_S: Final = 600
+RECENT_SIGN_IN_S: Final = 300  # time enough to fill in a form, and a small part of a session's twelve hours
 ISSUER: Final = "users"
 GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # of the token for one order, which the order service itself signs
 API_KEY_START: Final = "kvapi_"
@@ -85,6 +88,7 @@ class Caller(NamedTuple):
     is_email_verified: bool = False
     api_key: str = ""  # the name of the key. `user_id` is then its id
     scopes: tuple[Scope, ...] = ()
+    signed_in_s: int = 0
 
     @property
     def is_staff(self) -> bool:
@@ -113,6 +117,7 @@ class _Claims(Struct, frozen=True):
     sid: str = ""
     mailbox: str = ""
     email_verified: bool = False
+    auth_time: int = 0
 
 
 class Tokens:
@@ -166,6 +171,13 @@ class Tokens:
         """Return whether the caller's token is still valid. A stream asks this from time to time."""
         return self._clock_s() < caller.good_until_s and not await self._has_ended(caller)
 
+    def check_recent_sign_in(self, caller: Caller) -> None:
+        """Raise `Problem` `sign_in_too_old` if the caller signed in more than `RECENT_SIGN_IN_S` ago."""
+        if self._clock_s() > caller.signed_in_s + RECENT_SIGN_IN_S:
+            detail = f"Sign in again, and repeat the request within {RECENT_SIGN_IN_S} s. A refresh is not enough"
+            challenge = f'Bearer error="insufficient_user_authentication", max_age="{RECENT_SIGN_IN_S}"'
+            raise Problem("sign_in_too_old", detail, headers={"WWW-Authenticate": challenge})
+
     async def _has_ended(self, caller: Caller) -> bool:
         if caller.session_id and await self.ended.has(caller.session_id):
             return True
@@ -203,7 +215,10 @@ class Tokens:
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
             raise token_problem("token_expired", "Refresh your session, or sign in again")
-        return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat, claims.mailbox, claims.email_verified)
+        return Caller(
+            user_id, claims.role, claims.sid, good_until_s, claims.iat, claims.mailbox, claims.email_verified,
+            signed_in_s=claims.auth_time,
+        )  # fmt: skip
 
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header

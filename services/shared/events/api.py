@@ -47,6 +47,7 @@ _READING: Final = (
 )  # fmt: skip
 _reader_get: Final = partial(get, reads_token=False, checks_token=True, scope=Scope.READ_EVENTS)
 _COMMAND: Final = {"access": Access.ADMIN, "idempotent": True}
+_GRANT: Final = {**_COMMAND, "grants_access": True}
 
 
 def add_event_endpoints(
@@ -153,7 +154,7 @@ class EventEndpoints:
             return _Reader(f"users/{caller.user_id}", (), partial(self._tokens.is_still_good, caller))
         found = await self._subscriptions.of_token(token)
         if found is None:
-            detail = "This service does not know this token, or a restore has revoked it. Ask an admin for a new one"
+            detail = "This token is unknown here, or its subscription is suspended. Ask an admin for a new one"
             raise Problem("invalid_token", detail, headers={"WWW-Authenticate": 'Bearer error="invalid_token"'})
         checked_s = time.monotonic()
 
@@ -180,7 +181,7 @@ class SubscriptionEndpoints:
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
 
-    @post("/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_COMMAND)
+    @post("/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_GRANT)
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third-party service to events
 
@@ -198,7 +199,7 @@ class SubscriptionEndpoints:
         """Read a subscription"""
         return json_response(encode(await self._subscriptions.read(id)))
 
-    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_COMMAND)
+    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_GRANT)
     async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Response:
         """Change a subscription
 
@@ -214,7 +215,7 @@ class SubscriptionEndpoints:
         """
         return await self._subscriptions.delete(call.command, id)
 
-    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_COMMAND)
+    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_GRANT)
     async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Response:
         """Replace the token and the secret of a subscription"""
         return await self._subscriptions.rotate(call.command, id, body.overlap_s)

@@ -17,6 +17,7 @@ of the last four also writes the subscriber's `Progress`, and compares its revis
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -25,15 +26,23 @@ from msgspec import Struct
 import kvstore
 from services.shared.events.envelope import Event
 from services.shared.events.log import moment_ms
+from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.store.sealing import Personal, outline
 
 
+class Grant(Struct, frozen=True):
+    """An act by which an admin got access that outlives their session: they saw a secret, or chose a URL."""
+
+    admin: int
+    at_ms: int
+
+
 class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     """A third-party service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs
     these, and so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its
-    token."""
+    token. The grants say who chose the URL and who saw the secrets. Those of 1.0.0 are unknown, and None."""
 
     id: int
     name: str
@@ -45,6 +54,9 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     old_secret: Personal[str] = ""
     old_token_hash: str = ""
     old_until_ms: int = 0
+    url_grant: Grant | None = None
+    secret_grant: Grant | None = None
+    old_secret_grant: Grant | None = None
 
     @property
     def is_suspended(self) -> bool:
@@ -97,6 +109,21 @@ decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
 def subscriptions_in(found: kvstore.RangeResult) -> list[Subscription]:
     """Return the subscriptions of a read, without their secrets."""
     return [outline(Subscription, one.value).suspended_if(found.is_from_backup(one)) for one in found.records]
+
+
+async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_void: Callable[[Grant], bool]) -> None:
+    """Suspend the subscriptions that have a void grant, and drop their secrets, within `txn`."""
+    for record in (await txn.range(prefix=subscriptions_of(service))).records:
+        try:
+            one = outline(Subscription, record.value)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            continue  # a damaged one gives no access, and must not keep an admin in the role
+        grants = one.url_grant, one.secret_grant, one.old_secret_grant if now_ms() < one.old_until_ms else None
+        if void := [grant for grant in grants if grant and is_void(grant)]:
+            # The admin who rotates it accepts the URL. A later erasure of the former one must not suspend it again.
+            url_grant = None if one.url_grant in void else one.url_grant
+            blank = Subscription(one.id, one.name, one.url, one.types, one.created_ms, "", "", url_grant=url_grant)
+            txn.put(record.key, encode(blank))
 
 
 def subscriptions_of(service: Service) -> bytes:

@@ -2,7 +2,7 @@
 
 A subscription has two secrets. Its *token* lets the third-party service read events, and nothing else. The store has
 only a hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are
-made.
+made. If that admin loses the role, or the one who chose the URL, the subscription is suspended until it is rotated.
 
 Each change is an idempotent command, so it has an entry in the audit log. The entry names only the host of a URL,
 because some receivers have a password in their path.
@@ -26,6 +26,7 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId, sequence_of
 from services.shared.events.log import end_of_revision
 from services.shared.events.records import (
+    Grant,
     Progress,
     SubscriberKeys,
     Subscription,
@@ -93,7 +94,8 @@ class SubscriptionBody(Struct, frozen=True):
     """A subscription. `lag_s` is the age of the oldest event that its `url` still has to get, or 0. If events wait for
     a retry, `failure` says why the last attempt failed: `http_` and a status, `timeout`, `tls`, `unreachable` or
     `internal_address`. If the receiver was so far behind that events left the log before they were sent, `missed_to`
-    is the id of the newest of them. After a restore it `is_suspended`, and gets no events until it is rotated."""
+    is the id of the newest of them. It `is_suspended` after a restore, or if the admin who saw its secrets or chose its
+    `url` has lost the role. Then it gets no events until it is rotated."""
 
     id: int
     name: str
@@ -189,8 +191,9 @@ class Subscriptions:
             found = await self._store.range(every.start, every.end, keys_only=True)
             if len(found.records) >= SUBSCRIPTIONS_MAX:
                 raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
-            blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, 0, "", "")
-            made, shown = _with_new_secrets(replace(blank, created_ms=self._delivery.clock_ms()))
+            grant = self._grant(command)
+            blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, grant.at_ms, "", "")
+            made, shown = _with_new_secrets(replace(blank, url_grant=grant if given.url else None, secret_grant=grant))
             keys = SubscriberKeys(self._service, made.id)
             has_room = kvstore.Compare(
                 every.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, every.end
@@ -210,6 +213,8 @@ class Subscriptions:
         `invalid_body`."""
         self._check(given)
         fields = {name: value for name in given.__struct_fields__ if (value := getattr(given, name)) is not UNSET}
+        if given.url:
+            fields["url_grant"] = self._grant(command)
 
         async def attempt(stored: _Stored) -> Attempt:
             before, after = stored.subscription, replace(stored.subscription, **fields)
@@ -232,6 +237,7 @@ class Subscriptions:
                 old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
             else:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
+            old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._grant(command))
             new, shown = _with_new_secrets(old)
             put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
             return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
@@ -319,6 +325,10 @@ class Subscriptions:
     async def _put(self, subscription: Subscription) -> kvstore.Put:
         key = SubscriberKeys(self._service, subscription.id).subscription
         return kvstore.Put(key, await self._personal.encode(subscription, SHOP))
+
+    def _grant(self, command: IdempotentRequest) -> Grant:
+        assert command.staff is not None
+        return Grant(command.staff.user_id, self._delivery.clock_ms())
 
     def _check(self, given: SubscriptionInput | SubscriptionChange) -> None:
         if given.url is not UNSET and (why := why_refused(given.url, self._delivery.allowed)):

@@ -50,7 +50,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import Personal
-from services.shared.store.sessions import marks_against, session_ended
+from services.shared.store.sessions import former_admin_key, marks_against, session_ended
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
 # An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
@@ -102,7 +102,7 @@ class StaffRequest(Struct, frozen=True):
     """A request of an account with the role staff or admin. `action` is the name of the endpoint, and `target` the
     thing in its path: `orders/12`. It is empty if the path names none. `service` has got the request.
     `issued_s` is the time of its token, in seconds since 1970. If a program sent the request, `api_key` is the name of
-    its key, and `user_id` is the key's id."""
+    its key, and `user_id` is the key's id. `grants_access` is that of the endpoint."""
 
     service: Service
     user_id: int
@@ -112,11 +112,13 @@ class StaffRequest(Struct, frozen=True):
     target: str
     origin: Origin
     api_key: str = ""
+    grants_access: bool = False
 
     @property
     def marks(self) -> list[kvstore.Range]:
         """The reads of the session's revocation markers, for `check` after the transaction has failed."""
-        return marks_against(self.service, self.session_id, self.issued_s)
+        former = [kvstore.Range(former_admin_key(self.service, self.user_id))] if self.grants_access else []
+        return marks_against(self.service, self.session_id, self.issued_s) + former
 
     @property
     def signed_in(self) -> list[kvstore.Compare]:

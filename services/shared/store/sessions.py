@@ -8,6 +8,9 @@ revokes all sessions, also those that its backup does not know. Their marker is 
 Other processes learn of the marker within ten seconds (`services/shared/auth/ended_sessions.py`). Until then, they
 accept the session's tokens. That is soon enough for reading one's own orders. It is too late for a request that gives
 somebody rights or money. So each transaction of staff commits only if their session has no marker.
+
+The order service may get `account.role_changed` before the `session.ended` that belongs to it. It then revokes the API
+keys and subscriptions of that admin, and the marker `former-admin/{user}` keeps them from making new ones meanwhile.
 """
 
 from __future__ import annotations
@@ -24,6 +27,10 @@ def signed_out_key(service: Service, session_id: str) -> bytes:
 
 def all_signed_out_key(service: Service, issued_before_s: int) -> bytes:
     return b"%bsigned-out-before/%016d" % (service.prefix, issued_before_s)
+
+
+def former_admin_key(service: Service, user_id: int) -> bytes:
+    return b"%bformer-admin/%d" % (service.prefix, user_id)
 
 
 def marks_against(service: Service, session_id: str, issued_s: int) -> list[kvstore.Range]:

@@ -17,6 +17,7 @@ import structlog
 import kvstore
 from services.contracts.email_addresses import checked_email
 from services.shared.auth.tokens import Caller, Role
+from services.shared.events.records import suspend_subscriptions
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
@@ -338,13 +339,15 @@ async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[
 
 async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
     """Move the account to another role in the index of roles, and return it with that role. The caller writes its
-    record. Raises `Problem` `last_admin`, also if two admins take the role from each other at the same moment."""
+    record. The subscriptions of a former admin are suspended. Raises `Problem` `last_admin`, also if two admins take
+    the role from each other at the same moment."""
     if user.role is role:
         return user
     if user.role is Role.ADMIN:
         admins = await txn.range(prefix=roles_of(Role.ADMIN), limit=2, keys_only=True)
         if admins.count < 2:
             raise Problem("last_admin", "Make someone else an admin first")
+        await suspend_subscriptions(txn, Service.USERS, lambda grant: grant.admin == user.id)
     if role is Role.CUSTOMER:
         user = without_second_factor(txn, user)
     txn.delete(role_key(user.role, user.id))

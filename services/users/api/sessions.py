@@ -136,7 +136,8 @@ class SessionsApi:
 async def session_response(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
     """Return the response with the tokens of a session."""
     call.request[NOTES].caller_id = granted.user_id
-    sign = partial((await keys.current()).sign, granted.user_id, granted.role, granted.session_id)
+    key = await keys.current()
+    sign = partial(key.sign, granted.user_id, granted.role, granted.session_id, signed_in_s=granted.signed_in_s)
     body = body_of(
         SessionBody,
         granted,

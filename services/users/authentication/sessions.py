@@ -96,6 +96,7 @@ class Granted(Struct, frozen=True):
     needs_second_factor: bool
     email: str
     is_email_verified: bool
+    signed_in_s: int
 
 
 class Opening(NamedTuple):
@@ -187,7 +188,8 @@ class Sessions:
         needs = self._demands_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
         token = f"{user.id}.{family}.{secret}"
         role, is_verified = Role.CUSTOMER if needs else user.role, user.is_email_verified or user.is_email_confirmed
-        return Granted(user.id, role, session.id, token, session.expires_ms, needs, user.email, is_verified)
+        began_s = session.created_ms // 1000
+        return Granted(user.id, role, session.id, token, session.expires_ms, needs, user.email, is_verified, began_s)
 
     async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
         if session_ids:

@@ -71,8 +71,9 @@ class SigningKey(Struct, frozen=True):
         *,
         email: str = "",
         is_email_verified: bool = False,
+        signed_in_s: int | None = None,
     ) -> str:
-        """Return a new access token. It has only a hash of the `email`."""
+        """Return a new access token. It has only a hash of the `email`. Without `signed_in_s`, the sign-in is now."""
         now = int(time.time())
         claims: dict[str, object] = {
             "iss": ISSUER,
@@ -80,6 +81,7 @@ class SigningKey(Struct, frozen=True):
             "sub": str(user_id),
             "role": role.value,
             "iat": now,
+            "auth_time": now if signed_in_s is None else signed_in_s,
             "exp": now + tokens.TOKEN_TTL_S,
             "jti": secrets.token_hex(8),
         }

@@ -74,6 +74,7 @@ class FuzzedShop:
     async def __aenter__(self) -> FuzzedShop:
         async with AsyncExitStack() as stack:
             stack.enter_context(patch.object(access_tokens, "TOKEN_TTL_S", int(self._for_s)))
+            stack.enter_context(patch.object(access_tokens, "RECENT_SIGN_IN_S", int(self._for_s)))
             store = await stack.enter_async_context(embedded_store(self.path / "store"))
             await stack.enter_async_context(with_programs(store))
             # The provider must know the address before the service starts. So this socket keeps the port.

@@ -162,6 +162,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_second_factor.py::test_only_another_admin_or_the_operator_resets_it",
         "services/users/test_second_factor.py::test_sessions_of_staff_end_after_hours_whatever_they_do",
     ),
+    "lasting-access": (
+        "services/test_lasting_access.py::test_a_stolen_session_gets_no_lasting_access",
+        "services/pages/staff/test_api_keys.py::test_an_admin_signs_in_again_for_a_key_and_gets_the_form_back",
+    ),
     "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (
         "kvstore/server/access/test_access.py::test_watches_and_connections_end_with_their_right",
@@ -218,6 +222,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "kept-api-key": (
         "services/orders/staff/test_api_keys.py::test_a_former_admin_keeps_no_key",
         "services/orders/staff/test_api_keys.py::test_only_admins_create_keys_and_not_too_many",
+    ),
+    "kept-subscription": (
+        "services/test_lasting_access.py::test_a_former_admin_keeps_no_subscription",
+        "services/test_lasting_access.py::test_the_order_service_suspends_subscriptions_as_it_disables_keys",
     ),
     "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
     "coupons": (

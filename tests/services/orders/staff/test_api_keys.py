@@ -174,7 +174,7 @@ async def test_a_former_admin_keeps_no_key(shop: Shop) -> None:
     leaver = await shop.sign_in(leaver.email)
     await new_key(shop, leaver)
     await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` is still on its way
-    await problem(await shop.orders.post("/v1/api-keys", json=WANTED, headers=leaver.once()), 403, "forbidden")
+    await problem(await shop.orders.post("/v1/api-keys", json=WANTED, headers=leaver.once()), 401, "invalid_token")
 
 
 async def test_an_erasure_disables_keys_also_if_a_restore_has_lost_the_change_of_role(shop: Shop) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from services.shared.auth.tokens import Role
+from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
 from tests.services.orders.staff.test_api_keys import DELIVERY
 from tests.services.pages.conftest import Pages
-from tests.support.shop.shop import Person
+from tests.support.shop.shop import PASSWORD, Person
 
 
 async def test_a_key_is_shown_once_and_named_in_the_log(pages: Pages) -> None:
@@ -24,3 +24,15 @@ async def test_a_key_is_shown_once_and_named_in_the_log(pages: Pages) -> None:
     assert secret not in str((await admin.open("/staff/api-keys")).page)
     assert "Depot" not in (await admin.submit(f"revoke-{key.id}")).text()
     assert (await pages.paid.say(key, "/v1/products/cup/stock", DELIVERY)).status == 401
+
+
+async def test_an_admin_signs_in_again_for_a_key_and_gets_the_form_back(pages: Pages) -> None:
+    shop = pages.paid.shop
+    shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
+    email = (await shop.register(Role.ADMIN)).email
+    admin = await (await (await pages.guest()).sign_in(email)).open("/staff/api-keys")
+    shop.clock.ahead_s = 0
+    assert "sign in again" in (await admin.submit("create", {"name": "Depot", "stock:write": "on"}, 403)).text()
+    await admin.submit("sign-in", {"email": email, "password": PASSWORD})
+    assert admin.fields("create").items() >= {"name": "Depot", "stock:write": "on"}.items()
+    assert (await admin.submit("create")).text("#secret").startswith("kvapi_")

@@ -14,7 +14,6 @@ import kvstore
 from examples import takings
 from kvstore.cli.main import run
 from services.orders.records.public_events import EVENT_LOG
-from services.shared.auth.tokens import Role
 from services.shared.events import api, subscriptions
 from services.shared.events.log import KEPT_S, EventLog
 from services.shared.http import streams
@@ -23,7 +22,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.shared.events.conftest import Publisher
 from tests.support.patience import PATIENCE_S
-from tests.support.shop.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 
 
@@ -137,18 +136,6 @@ async def test_a_stream_resumes_and_ends_with_its_subscription(
         assert await stream.readuntil(b"\n\n") == f"id: {last}\n\n".encode()
         await publisher.did("DELETE", f"/{made['id']}")
         assert await stream.read() == b""
-
-
-async def test_a_subscription_outlives_its_admin_and_the_others_see_who_made_it(shop: Shop) -> None:
-    gone, other = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
-    made = await (await shop.orders.post("/v1/subscriptions", json={"name": "Mine"}, headers=gone.once())).json()
-    demotion = {"role": "customer", "password": PASSWORD}
-    assert (await shop.users.put(f"/v1/users/{gone.id}/role", json=demotion, headers=other.at_users)).status == 200
-    assert (await shop.orders.get("/v1/events", headers={"Authorization": f"Bearer {made['token']}"})).status == 200
-    listed = await (await shop.orders.get("/v1/subscriptions", headers=other.headers)).json()
-    assert [one["id"] for one in listed["data"]] == [made["id"]]
-    log = await (await shop.orders.get(f"/v1/audit?about=subscriptions/{made['id']}", headers=other.headers)).json()
-    assert [(entry["action"], entry["actor"]) for entry in log["data"]] == [("create_subscription", gone.id)]
 
 
 async def test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else(

@@ -1,0 +1,111 @@
+"""Access that outlives a session needs a recent sign-in, and is revoked when its admin loses the role."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+
+from services.admin.audit.run import audit
+from services.contracts import events
+from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
+from services.shared.events.records import SubscriberKeys
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from tests.services.orders.staff.test_api_keys import WANTED, tell
+from tests.services.users.test_administration import give
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
+
+BOOKS = {"name": "Books"}
+URL = {"url": "https://books.example/hook"}
+
+
+class Subscriptions:
+    """Sends requests about subscriptions to one service."""
+
+    def __init__(self, shop: Shop, service: Service = Service.ORDERS) -> None:
+        self._is_users = service is Service.USERS
+        self._client = shop.users if self._is_users else shop.orders
+
+    async def ask(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> ClientResponse:
+        headers = (admin.at_users if self._is_users else admin.headers) | {"Idempotency-Key": key or uuid.uuid4().hex}
+        return await self._client.request(method, f"/v1/subscriptions{path}", json=body, headers=headers)
+
+    async def did(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> Any:
+        response = await self.ask(admin, method, path, body, key)
+        assert response.status < 300, await response.text()
+        return await response.json()
+
+    async def create(self, admin: Person, **more: str) -> Any:
+        return await self.did(admin, "POST", "", BOOKS | more)
+
+    async def rotate(self, admin: Person, made: Any, **body: int) -> Any:
+        return await self.did(admin, "POST", f"/{made['id']}/rotate", body)
+
+    async def statuses(self, *made: Any) -> list[int]:
+        headers = [{"Authorization": f"Bearer {one['token']}"} for one in made]
+        return [(await self._client.get("/v1/events", headers=one)).status for one in headers]
+
+
+async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
+    shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
+    email = (await shop.register(Role.ADMIN)).email
+    stolen = await (await shop.users.post("/v1/sessions", json={"email": email, "password": PASSWORD})).json()
+    shop.clock.ahead_s = 0
+    admin = await shop.sign_in(email)  # this does not help the older session
+    new = await (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})).json()
+    thief = Person(admin.id, "", new["access_token"], new["account_token"])
+    without_claim = Person(7, "", signed(await shop.signing_key()).removeprefix("Bearer "))
+    for who in (thief, without_claim):
+        refused = await shop.orders.post("/v1/api-keys", json=WANTED, headers=who.once())
+        await problem(refused, 401, "sign_in_too_old")
+        assert "insufficient_user_authentication" in refused.headers["WWW-Authenticate"]
+    for at in (Subscriptions(shop, service) for service in Service):
+        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
+        path = f"/{(await at.did(admin, 'POST', '', BOOKS, 'once'))['id']}"  # the refusal has not used up the key
+        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")  # no stored secrets
+        await problem(await at.ask(thief, "POST", f"{path}/rotate", {}), 401, "sign_in_too_old")
+        await problem(await at.ask(thief, "PATCH", path, URL), 401, "sign_in_too_old")
+        await at.did(thief, "DELETE", path)
+
+
+@pytest.mark.parametrize("service", Service)
+async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service) -> None:
+    at, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
+    own, redirected = await at.create(leaver), await at.create(admin)
+    await at.did(leaver, "PATCH", f"/{redirected['id']}", URL)
+    rotated = await at.rotate(leaver, await at.create(admin))
+    overlapping = await at.rotate(admin, await at.create(leaver))
+    same_url = await at.rotate(admin, await at.create(leaver, **URL), overlap_s=0)
+    taken_over = await at.rotate(admin, await at.create(leaver, **URL), overlap_s=0)
+    await at.did(admin, "PATCH", f"/{taken_over['id']}", URL)
+    await at.did(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
+
+    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    await shop.told_orders()
+    assert await at.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
+    assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True] * 5 + [False]
+    assert not [one for one in (await audit(shop.store)).violations if "subscription" in str(one)]
+
+    resumed = await at.rotate(admin, same_url)
+    await shop.trust(leaver.id, Role.CUSTOMER)
+    await shop.told_orders()
+    assert await at.statuses(same_url, resumed) == [401, 200]
+
+
+async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop: Shop) -> None:
+    at, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
+    damaged, kept, of_erased = await at.create(admin), await at.create(admin), await at.create(erased)
+    await tell(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
+    known_until_ms = now_ms()
+    lost = await at.create(admin)
+    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=now_ms() + 1)
+    assert await at.statuses(kept, of_erased, lost) == [200, 401, 401]
+
+    leaver = await shop.admin()
+    await shop.store.put(SubscriberKeys(Service.ORDERS, damaged["id"]).subscription, b"{")
+    await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` is still on its way
+    await problem(await at.ask(leaver, "POST", f"/{kept['id']}/rotate", {}), 401, "invalid_token")
+    await shop.store.delete(SubscriberKeys(Service.ORDERS, damaged["id"]).subscription)
