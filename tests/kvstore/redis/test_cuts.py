@@ -18,6 +18,7 @@ from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import Large
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.real import needs_redis
 from tests.kvstore.redis.test_counts import run_without_index
 from tests.kvstore.redis.test_state import Node, block
 from tests.support.checkers.redis.redis_records import check_records
@@ -107,6 +108,7 @@ FORMS = {
 }  # fmt: skip
 
 
+@needs_redis
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("kind", FORMS)
 def test_random_commands_reply_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
