@@ -81,7 +81,9 @@ run: $(VENV)/installed-to-run
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
 
 shop: $(VENV)/installed-to-run
-ifeq ($(origin RESTORE),command line)
+ifneq ($(filter-out 1,$(TRIAL)),)
+	@echo "TRIAL can only be 1. For the real shop, leave it out" >&2; exit 2
+else ifeq ($(origin RESTORE),command line)
 	@exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
 	    $(if $(TRIAL),--trial)

@@ -18,6 +18,7 @@ import click
 import kvstore
 from services.admin.check_overlay import check_folder
 from services.admin.own_shop.archive import ERASURES, make_keys
+from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.folder import (
     CLIENT_PORT_ABOVE,
     FIRST_ADMIN,
@@ -25,6 +26,7 @@ from services.admin.own_shop.folder import (
     ON_SERVER,
     SETTINGS,
     TRIAL,
+    local_backups,
     locked,
     read_settings,
     refuse_installed,
@@ -108,16 +110,20 @@ def load_settings() -> dict[str, str]:
 def prepare_backups(directory: Path, target: str) -> None:
     """Make the keys, and print what the owner has to do. A missing disk must not keep the shop closed."""
     if TRIAL.exists():
-        click.echo(f"This is a trial: no emails, webhooks, payments or backups. Afterwards, delete {directory}.")
+        click.echo("This is a trial: no emails, webhooks, payments or backups. Afterwards, delete this whole clone.")
         return
     make_keys(Path())
     if not FIRST_ADMIN.exists():  # a backup needs this list. Later, a new one would hide that the right one is lost
         open(ERASURES, "ab", opener=private).close()
     click.echo(f"Keep a copy of {directory / KEYS} in a safe place. Without it, nobody can restore your backups.")
-    if target and not os.path.isdir(target):
-        click.echo(f"Warning: there are no backups while {target} is missing. Mount its disk, or make the directory.")
-    elif not target or os.stat(target).st_dev == FIRST.directory.stat().st_dev:
-        click.echo("Warning: the backups are on the shop's own disk. Set BACKUP_DIRECTORY to another, mounted disk.")
+    local = local_backups(Path.cwd())
+    try:
+        require_disk(Path(target or local), local)
+    except kvstore.StartupError as error:
+        click.echo(f"Warning: there are no backups, because {error.message}.")
+    else:
+        if not target or os.stat(target).st_dev == FIRST.directory.stat().st_dev:
+            click.echo("Warning: the backups are on the shop's own disk. Set BACKUP_DIRECTORY to another disk.")
     for replaced in set_aside(Path.cwd()):
         click.echo(f"When all is well, delete {replaced}. It has personal data that no erasure reaches.")
 

@@ -1,7 +1,7 @@
 """The backups of a shop's folder, and their keys. `backup.py` writes them, and `restore.py` reads them.
 
     shop-ID/                    the id follows from the keys, so no shop deletes the backups of another one
-      CLUSTER-ID-PLACE/         a generation. Each restore makes a new cluster, and so a new generation
+      CLUSTER-ID-PLACE/         a generation. A new one begins after a restore, and after a failed check (with .1, .2 …)
         store/                  the directory of `kvstore backup --follow`
         files-DATE.zip.age      the files that are not in the store, as they were at the end of that day
 
@@ -88,13 +88,12 @@ def files_to_save(folder: Path) -> list[Path]:
 
 class Generation(NamedTuple):
     """The backups of one cluster, which can restore the times from `first_ms` to `last_ms`. Both are 0 until its first
-    base is complete. `chains` counts those that have a base, and `bases_ms` has the times of all bases."""
+    base is complete. `chains` counts those that have a base."""
 
     last_ms: int
     first_ms: int
     path: Path
     chains: int = 0
-    bases_ms: tuple[int, ...] = ()
 
     @classmethod
     def read(cls, path: Path) -> Generation:
@@ -107,8 +106,7 @@ class Generation(NamedTuple):
             advice = f"Get it from a copy, or restore from the last .base file beside it, or else move {path} away"
             raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
         if whole := [chain for chain in msgspec.json.decode(body)["chains"] if chain["bases"]]:
-            bases_ms = tuple(base["time_ms"] for chain in whole for base in chain["bases"])
-            return cls(whole[-1]["time_ms"], bases_ms[0], path, len(whole), bases_ms)
+            return cls(whole[-1]["time_ms"], whole[0]["bases"][0]["time_ms"], path, len(whole))
         return cls(0, 0, path)
 
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
+import re
 import shutil
 import signal
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -38,8 +40,8 @@ _DAY_S: Final = 24 * 3600
 _KEEP_S: Final = 7 * _DAY_S
 _POLL_S: Final = 1.0  # an erasure is as safe as an order
 _RETRY_S: Final = 10.0  # from the start of one attempt to the next, because each starts processes
-_BASES_A_DAY_MAX: Final = 3  # a bad disk fails each check, and must not be filled with new bases
-_NEW_BASE_S: Final = 10  # the follower's interval while a base is needed. It is restarted before a second one is due
+_GENERATIONS_MAX: Final = 4  # of one cluster: a bad disk fails each check, and must not be filled with new ones
+_DAMAGE_SHOWN_S: Final = 180.0  # after the repair, so that the order service sees it twice, and alerts the owner
 _FSTAB: Final = Path("/etc/fstab")
 
 log = structlog.get_logger("services.backup")
@@ -52,8 +54,7 @@ class Backup:
         self._endpoints, self._folder, self._target, self._local = endpoints, folder, target, local_backups(folder)
         self._keys = Keys(folder / KEYS)
         self._saved: object = None  # what the newest archive was made of
-        self._is_damaged = False
-        self._suspect_ms: tuple[int, ...] = ()  # the time of the newest base, if a check has failed
+        self._damaged_until_s = -math.inf
 
     async def run(self) -> None:
         """Work until the task is cancelled. After a failure, report it, and begin again."""
@@ -72,59 +73,23 @@ class Backup:
         follower of the bare directory must fail, and not overwrite the disk's manifest with its own."""
         target = self._target.resolve()
         place = hashlib.sha256(bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
-        return target / self._keys.shop / f"{cluster_id}-{place}"
-
-    def require_disk(self) -> None:
-        """Raise `kvstore.StartupError` if the disk of the backups is missing: files under its bare mount point would
-        be hidden later, and never expire. Mount points are known from /etc/fstab, and from earlier calls."""
-        if self._target == self._local:
-            return
-        if not self._target.is_dir():
-            raise kvstore.StartupError(f"BACKUP_DIRECTORY {self._target} is missing: mount its disk, or make it")
-        target, seen = self._target.resolve(), self._local / "mount-points"
-        mount, known, fstab = _mount_point(target), _lines(seen), map(str.split, _lines(_FSTAB))
-        # A bind mount within one file system looks like no mount.
-        listed = [row[1] for row in fstab if len(row) > 3 and row[0][0] != "#" and "bind" not in row[3]]
-        for point in map(Path, known + listed):
-            if target.is_relative_to(point) and mount in point.parents:
-                why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
-                raise kvstore.StartupError(f"{why}. If that disk is gone, remove it from {_FSTAB} and {seen}")
-        if str(mount) not in known:
-            with suppress(OSError):  # a full system disk must not stop the backups
-                make_private_directory(self._local)
-                replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
-
-    def needs_base(self, generation: Path) -> bool:
-        """Return whether a check has failed since the newest base, and the day's limit allows another one."""
-        if not self._suspect_ms:
-            return False
-        now = Generation.read(generation)
-        of_day = [one for one in now.bases_ms if 0 <= now.last_ms - one < _DAY_S * 1000]
-        return now.bases_ms[-1:] == self._suspect_ms and len(of_day) < _BASES_A_DAY_MAX
+        first = target / self._keys.shop / f"{cluster_id}-{place}"
+        return max(_like(first), key=_number, default=first)
 
     async def _follow(self, store: kvstore.Client, generation: Path) -> None:
-        self.require_disk()
-        async with asyncio.TaskGroup() as tasks:
+        require_disk(self._target, self._local)
+        options = ("--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
+        async with self._kvstore("--follow", generation / "store", *options) as follower, asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_checking(generation))
-            while True:
-                await self._run_follower(store, generation, self.needs_base(generation))
-
-    async def _run_follower(self, store: kvstore.Client, generation: Path, needs_base: bool) -> None:
-        """Run the follower until `needs_base` changes. Raises OSError and `kvstore.StartupError`."""
-        every = f"--base-every={_NEW_BASE_S if needs_base else _DAY_S}s"
-        options = (every, "--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
-        async with self._kvstore("--follow", generation / "store", *options) as follower:
             last_problem = ""
             while follower.returncode is None:
-                if self.needs_base(generation) != needs_base:
-                    return
-                self.require_disk()
+                require_disk(self._target, self._local)
                 problem = self.save_files(generation)  # the store is still saved if this fails
                 if problem and problem != last_problem:
                     log.error("the shop's files cannot be saved now", error=problem)
                 last_problem, disk = problem, shutil.disk_usage(self._target)
                 status = StoredBackup(
-                    has_failed=bool(problem) or self._is_damaged,
+                    has_failed=bool(problem) or time.monotonic() < self._damaged_until_s,
                     is_on_same_disk=self._target.stat().st_dev == (self._folder / "data").stat().st_dev,
                     has_directory=self._target != self._local,
                     is_disk_full=is_nearly_full(disk.free, disk.total),
@@ -161,10 +126,13 @@ class Backup:
                 await self.check(generation)
             except (OSError, kvstore.StartupError) as error:
                 log.error("the check of the backups has failed", error=str(error))
-                self._is_damaged, self._saved = True, None
-                self._suspect_ms = Generation.read(generation).bases_ms[-1:]
+                self._damaged_until_s, self._saved = math.inf, None
+                # A check ends at the first damaged file. In this generation, it would miss all later damage.
+                if len(_like(generation)) < _GENERATIONS_MAX:
+                    make_private_directory(generation.with_suffix(f".{_number(generation) + 1}"))
+                    raise
             else:
-                self._is_damaged, self._suspect_ms = False, ()
+                self._damaged_until_s = min(self._damaged_until_s, time.monotonic() + _DAMAGE_SHOWN_S)
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
@@ -202,6 +170,41 @@ class Backup:
             with suppress(ProcessLookupError):
                 child.terminate()
             await child.wait()
+
+
+def require_disk(target: Path, local: Path) -> None:
+    """Raise `kvstore.StartupError` if the disk of the backups is missing: files under its bare mount point would
+    be hidden later, and never expire. Mount points are known from /etc/fstab, and from a list in `local`."""
+    if target == local:
+        return
+    if not target.is_dir():
+        raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or make it")
+    target, seen = target.resolve(), local / "mount-points"
+    mount, known = _mount_point(target), _lines(seen)
+    for point in map(Path, [*known, *_listed_mount_points()]):
+        if target.is_relative_to(point) and mount in point.parents:
+            why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
+            raise kvstore.StartupError(f"{why}. If it is gone, remove it from {_FSTAB} and {seen}, and restart")
+    if str(mount) not in known:
+        with suppress(OSError):  # a full system disk must not stop the backups
+            make_private_directory(local)
+            replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
+
+
+def _like(generation: Path) -> list[Path]:
+    """Return the generations of the same cluster and place."""
+    return [path for path in generation.parent.glob("*/") if re.fullmatch(rf"{generation.stem}(\.[0-9]+)?", path.name)]
+
+
+def _number(generation: Path) -> int:
+    return int(generation.suffix[1:] or 0)
+
+
+def _listed_mount_points() -> Iterator[str]:
+    """Yield the mount points of /etc/fstab, except bind mounts: within one file system, they look like no mount."""
+    for device, point, _, options, *_ in ([*line.split(), "", "", "", ""] for line in _lines(_FSTAB)):
+        if point.startswith("/") and not device.startswith("#") and not {"bind", "rbind"} & {*options.split(",")}:
+            yield os.path.realpath(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point))
 
 
 def _mount_point(path: Path) -> Path:

@@ -175,7 +175,8 @@ def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dic
     elif backups and not os.path.isdir(backups):
         raise click.UsageError(f"there is no directory {backups}: mount its disk, or make it")
     # The hardened unit cannot see these directories, and its file cannot name these characters.
-    if backups and not re.fullmatch(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+', backups):
+    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+').fullmatch
+    if backups and not (usable(backups) and usable(os.path.realpath(backups))):
         where = "a full path like /mnt/disk, outside /etc, /home, /root, /tmp, /var/lib and /var/log"
         raise click.UsageError(f"the backups cannot go to {backups}. Type `install --backups` with {where}")
     return {"SHOP_URL": f"https://{host}", "BACKUP_DIRECTORY": backups}

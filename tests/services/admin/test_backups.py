@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import aiohttp
 import pytest
@@ -31,7 +31,7 @@ from services.admin.own_shop.archive import (
     is_restorable,
     make_keys,
 )
-from services.admin.own_shop.folder import KEYS, SETTINGS, TRIAL, locked, read_settings, set_aside
+from services.admin.own_shop.folder import KEYS, SETTINGS, TRIAL, local_backups, locked, read_settings, set_aside
 from services.contracts.shop import Alarm
 from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
@@ -95,7 +95,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
         monkeypatch.delenv(Path(name).name, raising=False)
     monkeypatch.setenv("KVSTORE_CLUSTER_FILE", "none")
     monkeypatch.setattr(backup, "_POLL_S", 0.05)
-    monkeypatch.setattr(backup, "_NEW_BASE_S", 1)
+    monkeypatch.setattr(backup, "_RETRY_S", 0.5)
     monkeypatch.setattr(restore, "_WATCH_S", 0)
     return Machine(tmp_path)
 
@@ -189,15 +189,16 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     check, trial = machine.backup.check, machine.path / "trial"
 
     async def damage_and_check(generation: Path) -> None:
-        min(generation.glob("store/*.base")).write_bytes(b"damaged")
+        if generation.suffix != ".2":  # the first replacement is damaged too
+            min(generation.glob("store/*.base")).write_bytes(b"damaged")
         await check(generation)
 
     monkeypatch.setattr(machine.backup, "check", damage_and_check)
     machine.write("settings.env", "MAIL_URL=smtp://hush PAYMENT_PROVIDERS=stripe OWN_KEY=hush SHOP_LANGUAGE=de")
     machine.write("data/secrets/STRIPE_API_KEY", "hush")
-    async with machine.run():
-        await until(lambda: is_restorable(machine.generation) and Generation.read(machine.generation).bases_ms[1:])
-        assert not machine.backup.needs_base(machine.generation)
+    async with machine.run() as store:
+        await until(lambda: is_restorable(machine.generation.with_suffix(".2")))
+        assert (await read_backup(store))[0].has_failed
     assert "must not replace the shop" in machine.restore("--trial", code=1)
     machine.restore("--trial", "--directory", str(trial))
     assert read_settings(trial / SETTINGS) == {"SHOP_LANGUAGE": "de"}
@@ -224,20 +225,27 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     assert not (trial / TRIAL).exists()
 
 
-def write_manifest(generation: Path, days_ago: float, bases: int = 1) -> None:
+def write_manifest(generation: Path, days_ago: float) -> None:
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
         writer.manifest.chains.clear()
         writer.begin_chain((1, 0), time_ms, 0)
-        writer.chain.bases += [Base(1, b"", 1, time_ms, b"")] * bases
+        writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
         writer.commit()
 
 
-@pytest.mark.parametrize(("bases", "needs_base"), [(2, True), (3, False)])
-def test_a_bad_disk_is_not_filled_with_bases(machine: Machine, bases: int, needs_base: bool) -> None:
-    write_manifest(machine.disk, days_ago=0, bases=bases)
-    machine.backup._suspect_ms = Generation.read(machine.disk).bases_ms[-1:]
-    assert machine.backup.needs_base(machine.disk) is needs_base
+async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup, "is_restorable", lambda _: True)
+    monkeypatch.setattr(backup, "_DAY_S", 0.01)
+    monkeypatch.setattr(machine.backup, "expire", lambda _: None)
+    monkeypatch.setattr(machine.backup, "check", check := AsyncMock(side_effect=OSError))
+    machine.backup.generation("cluster").mkdir(parents=True)
+    for _ in range(3):
+        with pytest.raises(OSError):
+            await machine.backup._keep_checking(machine.backup.generation("cluster"))
+    async with running(machine.backup._keep_checking(machine.backup.generation("cluster"))):
+        await until(lambda: check.call_count > 5)
+    assert sorted(path.suffix for path in machine.disk.glob("*/*")) == ["", ".1", ".2", ".3"]
 
 
 def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
@@ -252,13 +260,14 @@ async def test_nothing_is_written_under_a_bare_mount_point(
     machine: Machine, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_in_fstab: bool
 ) -> None:
     monkeypatch.setattr(backup, "_FSTAB", fstab := machine.path / "fstab")
-    fstab.write_text(f"#/dev/b {machine.disk} ext4 nofail\n/dev/a / ext4 defaults\n/dev/c /other ext4 nofail\n")
-    machine.backup.require_disk()
+    (machine.path / "my link").symlink_to(machine.disk)
+    fstab.write_text(f"#a:/b {machine.path}/my\\040link nfs x-systemd.requires=rpcbind.service\n\n/dev/a / ext4\n")
+    backup.require_disk(machine.disk, local_backups(machine.folder))
     if is_in_fstab:
         fstab.write_text(fstab.read_text()[1:])
     else:
         with patch("os.path.ismount", machine.disk.samefile):
-            machine.backup.require_disk()
+            backup.require_disk(machine.disk, local_backups(machine.folder))
     with pytest.raises(kvstore.StartupError, match="no disk is mounted"):
         await asyncio.wait_for(machine.backup._follow(store, machine.backup.generation("cluster")), PATIENCE_S)
     assert not any(machine.disk.iterdir())
