@@ -22,6 +22,7 @@ Rules
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -150,10 +151,12 @@ class UserEventEndpoints:
                 write(txn, self._ended.marks([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
             write(txn, self._ended.marks_of_all(_issued_before_s(data)))
-            period = range(data.known_until_ms, data.ended_ms)  # an admin of that period may be none any more
-            await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
             restore = restore_in(await txn.get(RESTORE_KEY))
-            if data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms):
+            is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
+            # An admin of the lost period may be none any more, and we have accepted their tokens until this event came.
+            period = range(data.known_until_ms, sys.maxsize if is_new else data.ended_ms)
+            await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
+            if is_new:
                 lost = Lost(data.known_until_ms, data.ended_ms).after(restore.accounts)
                 txn.put(RESTORE_KEY, encode(replace(restore, accounts=lost)))
         elif isinstance(data, events.AccountErased):

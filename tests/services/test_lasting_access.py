@@ -16,6 +16,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import WANTED, tell
 from tests.services.users.test_administration import give
+from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
 
 BOOKS = {"name": "Books"}
@@ -62,6 +63,8 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
         refused = await shop.orders.post("/v1/api-keys", json=WANTED, headers=who.once())
         await problem(refused, 401, "sign_in_too_old")
         assert "insufficient_user_authentication" in refused.headers["WWW-Authenticate"]
+    redirected = await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@example.com"}, headers=thief.headers)
+    await problem(redirected, 401, "sign_in_too_old")
     for at in (Subscriptions(shop, service) for service in Service):
         await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
         path = f"/{(await at.did(admin, 'POST', '', BOOKS, 'once'))['id']}"  # the refusal has not used up the key
@@ -97,15 +100,32 @@ async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service
 
 async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop: Shop) -> None:
     at, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
-    damaged, kept, of_erased = await at.create(admin), await at.create(admin), await at.create(erased)
+    kept, of_erased = await at.create(admin), await at.create(erased)
     await tell(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
     known_until_ms = now_ms()
-    lost = await at.create(admin)
-    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=now_ms() + 1)
-    assert await at.statuses(kept, of_erased, lost) == [200, 401, 401]
+    lost, ended_ms = await at.create(stayer := await shop.admin(), **URL), now_ms() + 1
+    await until(lambda: now_ms() > ended_ms)
+    before_the_event = await at.create(admin)
+    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
+    assert await at.statuses(kept, of_erased, lost, before_the_event) == [200, 401, 401, 401]
+    resumed = await at.rotate(await shop.admin(), lost)
+    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
+    assert await at.statuses(resumed) == [200]
+    await tell(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # the URL is still theirs
+    assert await at.statuses(resumed) == [401]
 
     leaver = await shop.admin()
-    await shop.store.put(SubscriberKeys(Service.ORDERS, damaged["id"]).subscription, b"{")
     await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` is still on its way
     await problem(await at.ask(leaver, "POST", f"/{kept['id']}/rotate", {}), 401, "invalid_token")
-    await shop.store.delete(SubscriberKeys(Service.ORDERS, damaged["id"]).subscription)
+
+
+async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Shop) -> None:
+    at, admin = Subscriptions(shop, Service.USERS), await shop.register(Role.ADMIN)
+    damaged, kept = await at.create(admin), await at.create(admin)
+    await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
+    leaver = await shop.register(Role.ADMIN)
+    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    await shop.told_orders()
+    assert await at.statuses(damaged, kept) == [401, 200]
+    assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True, False]
+    await at.did(admin, "DELETE", f"/{damaged['id']}")

@@ -35,6 +35,7 @@ from tests.support.shop.openapi import documents
 from tests.support.shop.page_lines import Shell, functions_of, lines_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.time_limits import TEST_S
 
 DOCS = ROOT / "docs/shop"
 # Their curl lines run in this order.
@@ -71,9 +72,10 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 async def test_every_curl_line_gets_the_response_that_the_page_shows(
-    store: kvstore.Client, paid: PaidShop, tmp_path: Path
+    store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also uses the stand-in if there is no curl."""
+    monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
     async with _told_of(store, paid) as worker:
         shell = await _shell(store, paid, tmp_path, shutil.which("curl"), WORKER=worker)
         for line in lines_of(TEXT):

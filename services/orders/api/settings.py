@@ -233,7 +233,7 @@ class ShopApi:
         await self._audit.record_view(call.staff)
         return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
 
-    @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
+    @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN, grants_access=True)
     async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
         """Choose which emails the owner gets, and where
 

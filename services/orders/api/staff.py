@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
-from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.records.restores import read_restore
 from services.orders.rules.actions import packing_slip_of
@@ -27,6 +27,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.records import encode
+from services.shared.store.sealing import DAMAGED
 
 
 class NoteInput(RequestBody, frozen=True):

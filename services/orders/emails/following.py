@@ -20,12 +20,13 @@ import structlog
 import kvstore
 from services.contracts.shop import OwnerMailKind
 from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
-from services.orders.records.damage import DAMAGED, readable, report_damage
+from services.orders.records.damage import readable, report_damage
 from services.orders.records.public_events import EVENT_LOG, DueEmail, news_in
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, revision_of
+from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
 BATCH: Final = 16  # emails. They share one job and one read. A larger batch saves little, and a crash repeats it

@@ -21,12 +21,13 @@ from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, money_text
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import recent_alerts
-from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.rules.notifications import CANCELLED, news_for_shop
 from services.orders.rules.payment_rules import REFUND_BY_HAND
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
+from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
 PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever attackers order

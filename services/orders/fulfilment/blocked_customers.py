@@ -22,7 +22,7 @@ from services.contracts.orders import ContactBody, HoldReason
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
-from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.damage import report_damage
 from services.orders.records.orders import STATE_INDEX, ShipTo, order_key, user_orders_of
 from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import mailbox_hash
@@ -30,6 +30,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, write
+from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"

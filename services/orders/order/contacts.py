@@ -23,7 +23,7 @@ from typing import Final
 import kvstore
 from services.contracts.email_addresses import inbox_of
 from services.contracts.orders import GUEST_IDS, ContactBody
-from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.damage import report_damage
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, order_key
 from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_in
 from services.orders.rules.bodies import contact_body
@@ -34,6 +34,7 @@ from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import record_of
+from services.shared.store.sealing import DAMAGED
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")

@@ -10,12 +10,13 @@ from services.contracts.states import IN_FLIGHT, LIVE, RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
 from services.orders.providers.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
-from services.orders.records.damage import DAMAGED, readable, report_damage
+from services.orders.records.damage import readable, report_damage
 from services.orders.records.orders import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
 # Providers send a webhook again for up to three days. A month also helps to find out later what was received.

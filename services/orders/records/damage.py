@@ -9,18 +9,15 @@ Code that works on one order fails instead, because it must not decide without a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import TypeVar
 
-import msgspec
 import structlog
 
 import kvstore
 from services.orders.records.alerts import Alarm, raise_alert
-from services.shared.store.sealing import Unreadable
+from services.shared.store.sealing import DAMAGED
 
 T = TypeVar("T")
-
-DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # what the decoding of such a record raises
 
 log = structlog.get_logger("services.orders")
 

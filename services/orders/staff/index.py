@@ -38,7 +38,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.orders import PaymentFlow, WaitsFor
 from services.contracts.states import OrderState, PaymentState
-from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.damage import report_damage
 from services.orders.records.orders import (
     Order,
     Refund,
@@ -63,7 +63,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
-from services.shared.store.sealing import Personal
+from services.shared.store.sealing import DAMAGED, Personal
 
 BLOCKS: Final = b"orders/order-index/"
 POSITION_KEY: Final = b"orders/order-index-position"

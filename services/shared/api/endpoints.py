@@ -89,7 +89,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The declaration of one endpoint.
 
     - `scope`: API keys with this scope may use the endpoint, as staff. Without it, no key has any right here.
-    - `grants_access`: the command gives access that outlives the session, such as an API key. The session may be a
+    - `grants_access`: the request gives access that outlives the session, such as an API key. The session may be a
       stolen one, so the admin must have signed in recently. That also holds for a retry, whose stored response may have
       a secret. The refusal is not stored, so the same idempotency key works after a new sign-in.
     - `problems`: the codes that the handler itself may raise.
@@ -127,7 +127,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert self.reads_token or is_open, f"{path} needs a token to know its caller"
         assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
         assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
-        assert not self.grants_access or (self.idempotent and self.access is Access.ADMIN), f"{path}: no admin command"
+        assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins grant access"
         assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
         assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
 

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+import structlog
 from msgspec import Struct
 
 import kvstore
@@ -29,7 +30,9 @@ from services.shared.events.log import moment_ms
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from services.shared.store.sealing import Personal, outline
+from services.shared.store.sealing import DAMAGED, Personal, outline
+
+log = structlog.get_logger("services.events")
 
 
 class Grant(Struct, frozen=True):
@@ -108,20 +111,31 @@ decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
 
 def subscriptions_in(found: kvstore.RangeResult) -> list[Subscription]:
     """Return the subscriptions of a read, without their secrets."""
-    return [outline(Subscription, one.value).suspended_if(found.is_from_backup(one)) for one in found.records]
+    return [_outline(one).suspended_if(found.is_from_backup(one)) for one in found.records]
+
+
+def damaged_subscription(key: bytes) -> Subscription:
+    """Return a suspended subscription in place of a damaged record. It stops no other, and an admin can delete it."""
+    return Subscription(int(key.rpartition(b"/")[2]), "damaged record", "", (), 0, "", "")
+
+
+def _outline(record: kvstore.Record) -> Subscription:
+    try:
+        return outline(Subscription, record.value)
+    except DAMAGED:
+        log.error("a damaged subscription is suspended", record=record.key.decode(errors="replace"))
+        return damaged_subscription(record.key)
 
 
 async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_void: Callable[[Grant], bool]) -> None:
     """Suspend the subscriptions that have a void grant, and drop their secrets, within `txn`."""
     for record in (await txn.range(prefix=subscriptions_of(service))).records:
-        try:
-            one = outline(Subscription, record.value)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            continue  # a damaged one gives no access, and must not keep an admin in the role
+        one = _outline(record)
         grants = one.url_grant, one.secret_grant, one.old_secret_grant if now_ms() < one.old_until_ms else None
-        if void := [grant for grant in grants if grant and is_void(grant)]:
-            # The admin who rotates it accepts the URL. A later erasure of the former one must not suspend it again.
-            url_grant = None if one.url_grant in void else one.url_grant
+        if any(grant and is_void(grant) for grant in grants):
+            # The same cause must not suspend it again after a rotation. But the URL of a remaining admin stays theirs.
+            timeless = one.url_grant and Grant(one.url_grant.admin, 0)
+            url_grant = None if timeless and is_void(timeless) else timeless
             blank = Subscription(one.id, one.name, one.url, one.types, one.created_ms, "", "", url_grant=url_grant)
             txn.put(record.key, encode(blank))
 

@@ -32,6 +32,7 @@ from services.shared.events.records import (
     Subscription,
     Undelivered,
     below,
+    damaged_subscription,
     decode_progress,
     decode_undelivered,
     subscriptions_in,
@@ -46,6 +47,7 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, record_of
+from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
 # Each may keep one of a worker's 32 slots busy, and each reads the whole log.
@@ -311,7 +313,10 @@ class Subscriptions:
         if found is None or progress is None:
             raise Problem("not_found", "There is no such subscription")
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))
-        subscription = await self._personal.decode(Subscription, found.value)
+        try:
+            subscription = await self._personal.decode(Subscription, found.value)
+        except DAMAGED:
+            subscription = damaged_subscription(found.key)
         subscription = subscription.suspended_if(read.ranges[0].is_from_backup(found))
         return _Stored(subscription, decode_progress(progress.value), keys, *unchanged)
 

@@ -46,6 +46,9 @@ class Unreadable(ValueError):
     """Encrypted data is damaged, or was encrypted with another key."""
 
 
+DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # what the decoding of a damaged record raises
+
+
 class DataKey:
     """A key that encrypts data of one owner: a customer's id, or 0 for the shop itself."""
 
