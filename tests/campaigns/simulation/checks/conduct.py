@@ -73,7 +73,7 @@ class Conduct:
         self._quorum_of: object = None
         # peer -> (term, last entry sent). Without an entry if the peer may have lost some of them.
         self._sent: dict[str, tuple[int, int]] = {}
-        # peer -> the last entry sent before an acknowledgement moved `_sent` forward.
+        # peer -> the last entry sent, if acknowledgements have moved `_sent` forward since.
         self._unnoted: dict[str, int] = {}
         # (peer, term) -> the lowest index that the peer refused on this connection since its last acknowledgement
         self._refused: dict[tuple[str, int], int] = {}
@@ -226,8 +226,9 @@ class Conduct:
             self._refused.pop((peer, m.term), None)
             if is_known and m.next_index - 1 > last:
                 # The leader may go on after the acknowledged entry. If its own disk does not hold that entry yet, the
-                # engine lowers the acknowledgement, and the leader goes on where it was.
-                self._sent[peer], self._unnoted[peer] = (m.term, m.next_index - 1), last
+                # engine lowers the acknowledgement, and the leader goes on where it was, or after its last synced entry.
+                self._sent[peer] = (m.term, m.next_index - 1)
+                self._unnoted.setdefault(peer, last)
         elif m.next_index < self._refused.get((peer, m.term), math.inf):
             self._refused[peer, m.term] = m.next_index
             begins = max(m.next_index, self._raft._guard._acked.get(peer, 0) + 1)
@@ -235,7 +236,8 @@ class Conduct:
 
     def _appends(self, peer: str, term: int, first: int, count: int) -> None:
         sent_term, last = self._sent.get(peer, (0, 0))
-        if sent_term == term and first not in (last + 1, self._unnoted.pop(peer, last) + 1):
+        unnoted = self._unnoted.pop(peer, last)
+        if sent_term == term and not min(unnoted, last) < first <= last + 1:
             what = "those entries cannot be lost" if first <= last else "those between were refused, or never sent"
             message = f"{self._watch.name} sends entries from {first} on to {peer} in term {term}, after {last}"
             raise Broken("appends in order", f"{message}; {what}", first, last)
