@@ -59,6 +59,9 @@ TESTS = (
 NOT_AMONG_THEM = (
     # Left out: tests that start the services as separate processes.
     "tests/demo/test_demo.py",
+    "tests/services/admin/test_backups.py",
+    "tests/services/admin/test_own_shop.py",
+    "tests/services/pages/test_in_chromium.py",
     "tests/services/orders/checkout/test_hot_product.py",
     "tests/demo/test_sandbox_restarts.py",
     "tests/demo/test_seed.py",
