@@ -69,7 +69,8 @@ _ALWAYS = {
     "port", "listen", "products", "users", "nodes", "target", "base_port", "peers", "cluster_token", "peer_listen",
     "client_listen",
 }  # fmt: skip
-_AT_ONCE = 6
+_AT_ONCE = 24  # most of the time goes to cases that wait seconds for a store that is not there
+_PROGRESS_EVERY = 500
 # A process that sleeps at this many looks is serving or waiting. A process that waits for a processor does not sleep.
 _LOOK_S, _ASLEEP_LOOKS = 0.02, 20
 _WORK_TICKS_MAX = 100  # a second of CPU time: the value has worked, and only asks for much work
@@ -239,6 +240,8 @@ def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
     while chosen or running:
         while chosen and len(running) < _AT_ONCE:
             running.append(Run(chosen.pop(), root))
+            if chosen and not len(chosen) % _PROGRESS_EVERY:
+                print(f"{len(chosen)} cases are left")
         time.sleep(_LOOK_S)
         for run in running.copy():
             if (output := run.output()) is not None:
