@@ -54,6 +54,7 @@ TESTS = (
     "tests/kvstore/client/test_transaction.py",
     "tests/kvstore/test_embedded.py",
     "tests/kvstore/state/*.py",
+    "tests/kvstore/state/access/*.py",
     "tests/services/**/*.py",
 )
 NOT_AMONG_THEM = (
@@ -69,7 +70,6 @@ NOT_AMONG_THEM = (
     "tests/services/test_services_page.py",
     "tests/demo/test_shoppers.py",
     "tests/services/shared/work/test_work_metrics.py",
-    "tests/kvstore/state/storage/test_kill.py",
     # Left out: tests of the simulation's checks, and of the auditor.
     "tests/services/admin/test_audit.py",
     "tests/selftests/checkers/test_property.py",

@@ -171,6 +171,7 @@ def exchange(mutant: Mutant, root: Path) -> bool:
     )
     if old == new:
         return False
+    gc.unfreeze()  # tests/conftest.py has frozen all that was imported, which hides it from the next line
     functions = [found for found in gc.get_objects() if type(found) is FunctionType and _is_of(found, old)]
     if not functions:
         raise RuntimeError(f"this process has no function {mutant.function} of {path}")
