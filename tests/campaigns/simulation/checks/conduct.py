@@ -226,7 +226,7 @@ class Conduct:
             self._refused.pop((peer, m.term), None)
             if is_known and m.next_index - 1 > last:
                 # The leader may go on after the acknowledged entry. If its own disk does not hold that entry yet, the
-                # engine lowers the acknowledgement, and the leader goes on where it was, or after its last synced entry.
+                # engine lowers the acknowledgement, and the leader may go on anywhere between where it was and there.
                 self._sent[peer] = (m.term, m.next_index - 1)
                 self._unnoted.setdefault(peer, last)
         elif m.next_index < self._refused.get((peer, m.term), math.inf):
