@@ -95,6 +95,9 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
             return not (await paid.get("/v1/due-jobs", admin))["count"]
 
         await until(no_job_is_due, PATIENCE_S, "the end of the jobs", poll_s=0.02)
+        left_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
+        expiries = [one for one in left_jobs if b"expire" in one.key and b"%d" % transfer["id"] in one.key]
+        assert len(expiries) == 2, "the job of its placement, and the one that was postponed"
         overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
         received = {"amount": transfer["total"], "reference": "statement 1"}

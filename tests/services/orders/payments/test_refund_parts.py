@@ -17,6 +17,7 @@ from services.orders.records.orders import OrderLine
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import Refunded
+from services.shared.problems import Problem
 from tests.services.orders.rules.order_rules import SKUS, OrderRules
 from tests.support.length import length
 
@@ -174,6 +175,26 @@ def test_a_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
         rules.deliver(1)
         send_back(rules, "cup")
         assert rules.order.refunded == 2000
+
+
+def test_the_refund_of_a_cancelled_unit_leaves_the_other_unit_refundable() -> None:
+    with sold([Item(1000, 2, 0)]) as rules:
+        rules.ship("cup", 2)
+        rules.refund_line("cup", 1)
+        lose(rules, 1, 1)
+        rules.cancel_line("cup", 1)
+        rules.refund_line("cup", 1)
+        assert rules.order.refunded == 2000
+
+
+@pytest.mark.parametrize(
+    ("sku", "code", "why"), [("vase", "not_in_order", "unknown_product"), ("cup", "invalid_body", "duplicate")]
+)
+def test_a_refund_names_its_wrong_line(sku: str, code: str, why: str) -> None:
+    with sold(LAMP_AND_BULB) as rules, pytest.raises(Problem) as raised:
+        payment_rules.refund(Draft(rules.full_order(), 0), None, "", [RefundLine("cup", 0, 1), RefundLine(sku, 0, 1)])
+    (error,) = raised.value.errors
+    assert (raised.value.code, error.pointer, error.code) == (code, "/lines/1/sku", why)
 
 
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "came back"])
