@@ -160,7 +160,10 @@ async def test_a_restore_of_the_accounts_disables_the_keys_of_the_lost_period(sh
     with patch.object(api_keys, "now_ms", side_effect=[now - 30, now - 15, now]):
         keys = [await new_key(shop, admin) for _ in range(3)]
     await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
-    assert await statuses(shop, *keys) == [200, 401, 200]
+    assert await statuses(shop, *keys) == [200, 401, 401], "until the event came, the old tokens were accepted"
+    later = await new_key(shop, await shop.admin())
+    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
+    assert await statuses(shop, later) == [200]
 
 
 async def test_a_former_admin_keeps_no_key(shop: Shop) -> None:
