@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import re
 from pathlib import Path
 from typing import Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile
@@ -113,6 +114,17 @@ class Generation(NamedTuple):
 def is_restorable(generation: Path) -> bool:
     """Return whether a generation that is being written has its first base and its files."""
     return bool((generation / _MANIFEST).exists() and Generation.read(generation).last_ms and archives_in(generation))
+
+
+def series_of(generation: Path) -> list[Path]:
+    """Return the generations of the same cluster and place, the newest first."""
+    name = re.compile(rf"{re.escape(generation.stem)}(\.[0-9]+)?")
+    return sorted((one for one in generation.parent.glob("*/") if name.fullmatch(one.name)), key=number_of)[::-1]
+
+
+def number_of(generation: Path) -> int:
+    """Return how many generations of its series came before this one."""
+    return int(number) if (number := generation.suffix[1:]).isdecimal() else 0
 
 
 def archives_in(generation: Path) -> list[Path]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import math
 import os
 import re
 import shutil
@@ -24,7 +23,16 @@ import click
 import structlog
 
 import kvstore
-from services.admin.own_shop.archive import ERASURES, Generation, Keys, archives_in, files_to_save, is_restorable
+from services.admin.own_shop.archive import (
+    ERASURES,
+    Generation,
+    Keys,
+    archives_in,
+    files_to_save,
+    is_restorable,
+    number_of,
+    series_of,
+)
 from services.admin.own_shop.folder import KEYS, KVSTORE, SETTINGS, local_backups
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
 from services.shared.command_line import Command
@@ -36,12 +44,13 @@ from services.shared.store.records import encode
 from services.shared.telemetry.logs import configure_logs
 
 _DAY_S: Final = 24 * 3600
-# A generation has data of up to 8 days before its end, and stays until the newest has 7. Erasure is promised in 30.
+# A generation has data of up to 8 days before its end, and stays for 7 more. Erasure is promised in 30.
 _KEEP_S: Final = 7 * _DAY_S
 _POLL_S: Final = 1.0  # an erasure is as safe as an order
 _RETRY_S: Final = 10.0  # from the start of one attempt to the next, because each starts processes
 _GENERATIONS_MAX: Final = 4  # of one cluster: a bad disk fails each check, and must not be filled with new ones
 _DAMAGE_SHOWN_S: Final = 180.0  # after the repair, so that the order service sees it twice, and alerts the owner
+_REPAIR: Final = "repair"  # this file is in a new generation until then, so a restart does not hide the damage
 _FSTAB: Final = Path("/etc/fstab")
 
 log = structlog.get_logger("services.backup")
@@ -54,10 +63,12 @@ class Backup:
         self._endpoints, self._folder, self._target, self._local = endpoints, folder, target, local_backups(folder)
         self._keys = Keys(folder / KEYS)
         self._saved: object = None  # what the newest archive was made of
-        self._damaged_until_s = -math.inf
+        self._has_check_failed = False
 
     async def run(self) -> None:
         """Work until the task is cancelled. After a failure, report it, and begin again."""
+        task = asyncio.current_task()
+        assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
             while True:
                 retry_at_s = time.monotonic() + _RETRY_S
@@ -66,6 +77,8 @@ class Backup:
                 except* (OSError, kvstore.KvError) as errors:
                     log.error("the backup has failed, and begins again", error=str(errors.exceptions[0]))
                     await _report(store, StoredBackup(has_failed=True))
+                if task.cancelling():  # a task group drops a cancellation that comes together with a failure
+                    raise asyncio.CancelledError
                 await asyncio.sleep(retry_at_s - time.monotonic())
 
     def generation(self, cluster_id: str) -> Path:
@@ -74,10 +87,15 @@ class Backup:
         target = self._target.resolve()
         place = hashlib.sha256(bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
         first = target / self._keys.shop / f"{cluster_id}-{place}"
-        return max(_like(first), key=_number, default=first)
+        return max(series_of(first), key=number_of, default=first)
 
     async def _follow(self, store: kvstore.Client, generation: Path) -> None:
         require_disk(self._target, self._local)
+        try:
+            Generation.read(generation)
+        except (OSError, kvstore.StartupError):  # the follower would refuse this manifest for ever
+            _replace(generation)
+            raise
         options = ("--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
         async with self._kvstore("--follow", generation / "store", *options) as follower, asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_checking(generation))
@@ -89,7 +107,7 @@ class Backup:
                     log.error("the shop's files cannot be saved now", error=problem)
                 last_problem, disk = problem, shutil.disk_usage(self._target)
                 status = StoredBackup(
-                    has_failed=bool(problem) or time.monotonic() < self._damaged_until_s,
+                    has_failed=bool(problem) or self._has_check_failed or (generation / _REPAIR).exists(),
                     is_on_same_disk=self._target.stat().st_dev == (self._folder / "data").stat().st_dev,
                     has_directory=self._target != self._local,
                     is_disk_full=is_nearly_full(disk.free, disk.total),
@@ -122,17 +140,22 @@ class Backup:
             await asyncio.sleep(_POLL_S)  # the follower is another process
         while True:
             try:
-                await asyncio.to_thread(self.expire, generation)
                 await self.check(generation)
+                self._has_check_failed = False
             except (OSError, kvstore.StartupError) as error:
                 log.error("the check of the backups has failed", error=str(error))
-                self._damaged_until_s, self._saved = math.inf, None
+                self._has_check_failed, self._saved = True, None
                 # A check ends at the first damaged file. In this generation, it would miss all later damage.
-                if len(_like(generation)) < _GENERATIONS_MAX:
-                    make_private_directory(generation.with_suffix(f".{_number(generation) + 1}"))
+                if _replace(generation):
                     raise
-            else:
-                self._damaged_until_s = min(self._damaged_until_s, time.monotonic() + _DAMAGE_SHOWN_S)
+            try:
+                await asyncio.to_thread(self.expire, generation)
+            except OSError as error:
+                log.error("old backups cannot be deleted", error=str(error))
+                self._has_check_failed = True
+            if (generation / _REPAIR).exists():
+                await asyncio.sleep(_DAMAGE_SHOWN_S)
+                (generation / _REPAIR).unlink(missing_ok=True)
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
@@ -151,7 +174,7 @@ class Backup:
         """Delete old archives, and the generations that nobody has written for `_KEEP_S`. Raises OSError."""
         for archive in archives_in(current)[_KEEP_S // _DAY_S + 1 :]:
             archive.unlink()
-        if Generation.read(current).first_ms / 1000 > time.time() - _KEEP_S:
+        if not any(map(_has_whole_period, series_of(current))):
             return  # a wrong restore can still be undone, also after a long outage, or with a clock that is ahead
         for other in {*current.parent.glob("*/"), *self._local.glob(f"{self._keys.shop}/*/")}:
             written_s = max(path.stat().st_mtime for path in (other, *other.glob("store")))
@@ -191,13 +214,24 @@ def require_disk(target: Path, local: Path) -> None:
             replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
 
 
-def _like(generation: Path) -> list[Path]:
-    """Return the generations of the same cluster and place."""
-    return [path for path in generation.parent.glob("*/") if re.fullmatch(rf"{generation.stem}(\.[0-9]+)?", path.name)]
+def _replace(generation: Path) -> bool:
+    """Make the successor of a damaged generation. Return False if there is no room for it. Raises OSError."""
+    base_bytes = max((base.stat().st_size for base in generation.glob("store/*.base")), default=0)
+    # Twice the size, because the store has grown since that base, and changes follow.
+    if len(series_of(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
+        return False
+    make_private_directory(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
+    replace_file(successor / _REPAIR, b"")
+    return True
 
 
-def _number(generation: Path) -> int:
-    return int(generation.suffix[1:] or 0)
+def _has_whole_period(generation: Path) -> bool:
+    """Return whether the oldest base of a generation is older than `_KEEP_S`. Raises OSError."""
+    try:
+        first_s = Generation.read(generation).first_ms / 1000
+    except (OSError, kvstore.StartupError):  # its manifest is damaged, which was reported when it was replaced
+        first_s = min((base.stat().st_mtime for base in generation.glob("store/*.base")), default=0)
+    return 0 < first_s <= time.time() - _KEEP_S
 
 
 def _listed_mount_points() -> Iterator[str]:

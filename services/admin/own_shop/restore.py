@@ -14,14 +14,24 @@ import shlex
 import shutil
 import subprocess
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
 import click
 
 import kvstore
-from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Generation, Keys, archives_in
+from services.admin.own_shop.archive import (
+    ERASURES,
+    MASTER_KEYS,
+    Generation,
+    Keys,
+    archives_in,
+    is_restorable,
+    number_of,
+    series_of,
+)
 from services.admin.own_shop.folder import (
     CLIENT_PORT_ABOVE,
     KEYS,
@@ -68,8 +78,10 @@ def main(
         state, source = [str(source)], source.parents[3]
         archives = sorted(source.glob(f"{keys.shop}/*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
     else:
-        generations = sorted(map(Generation.read, source.glob(f"{keys.shop}/*/")), reverse=True)
-        archives = [archive for one in generations for archive in archives_in(one.path)]
+        generations = sorted(map(_read, source.glob(f"{keys.shop}/*/")), reverse=True)
+        # The newest of a series has the newest files, also if it has no base yet.
+        paths = dict.fromkeys(path for one in generations for path in (*series_of(one.path), one.path))
+        archives = [archive for path in paths for archive in archives_in(path)]
         state = _choose([one for one in generations if one.chains], at, revision)
     if not archives or not state:
         why = f"{source} has no backups for the keys in {keys_file}. They would be in its folder {keys.shop}"
@@ -100,6 +112,23 @@ def main(
             shutil.rmtree(draft, ignore_errors=True)
     then = "It is a trial: `make shop` starts it" if trial else f"When it starts, its backups go on in {source}"
     click.echo(f"{directory} has your shop as it was at {moment}. {then}.")
+
+
+@contextmanager
+def _skipping_if_replaced(generation: Path) -> Iterator[None]:
+    """Turn damage in a generation into a warning, if the shop has replaced that generation."""
+    try:
+        yield
+    except (OSError, kvstore.StartupError):
+        if not any(is_restorable(one) for one in series_of(generation) if number_of(one) > number_of(generation)):
+            raise
+        click.echo(f"warning: a damaged file in {generation} is skipped. The shop has made newer backups", err=True)
+
+
+def _read(generation: Path) -> Generation:
+    with _skipping_if_replaced(generation):
+        return Generation.read(generation)
+    return Generation(0, 0, generation)
 
 
 def _refuse_running(backups: Path) -> None:
@@ -154,9 +183,11 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
         if more:
             files[name] = b"\n".join(dict.fromkeys([*files.get(name, b"").splitlines(), *more.splitlines()])) + b"\n"
 
-    for older in map(keys.unpack, archives[1:]):
-        for name in (ERASURES, *MASTER_KEYS):
-            merge(name, older.get(name, b""))
+    for archive in archives[1:]:
+        with _skipping_if_replaced(archive.parent):
+            older = keys.unpack(archive)
+            for name in (ERASURES, *MASTER_KEYS):
+                merge(name, older.get(name, b""))
     for replaced in (folder, *set_aside(folder)):  # it may have run on after its backup had failed
         if (replaced / ERASURES).exists() and not (replaced / TRIAL).exists():
             merge(ERASURES, (replaced / ERASURES).read_bytes())

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import aiohttp
 import pytest
@@ -225,6 +225,41 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     assert not (trial / TRIAL).exists()
 
 
+async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: Machine) -> None:
+    async with machine.run():
+        await machine.saved()
+    first = machine.generation
+    for path in (first / "store/MANIFEST", *archives_in(first)):
+        path.write_bytes(b"damaged")
+    (first / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, as a bad sector does
+    async with machine.run():
+        await until(lambda: is_restorable(first.with_suffix(".1")))
+    machine.write("overlay/style.css", "the newest")
+    assert machine.backup.save_files(first.with_suffix(".2")) == ""  # the machine dies before this one has a base
+    assert machine.restore().count("is skipped") >= 3
+    assert (machine.folder / "overlay/style.css").read_text() == "the newest"
+
+
+async def test_a_restart_does_not_hide_a_failed_check(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reported(store: kvstore.Client) -> bool:
+        async with store.watch(BACKUP_KEY) as changes:
+            await store.delete(BACKUP_KEY)
+            while (record := await store.get(BACKUP_KEY)) is None:
+                await asyncio.wait_for(anext(changes), PATIENCE_S)
+        return backups.decode_backup(record.value).has_failed
+
+    monkeypatch.setattr(machine.backup, "check", AsyncMock(side_effect=[OSError, None]))
+    async with machine.run():
+        await until(machine.generation.with_suffix(".1").exists)
+    machine.backup = backup.Backup(machine.url, machine.folder, machine.disk)
+    async with machine.run() as store:
+        assert await reported(store)
+        monkeypatch.setattr(backup, "_DAMAGE_SHOWN_S", 0)
+        async with running(machine.backup._keep_checking(machine.generation)), asyncio.timeout(PATIENCE_S):
+            while await reported(store):
+                pass
+
+
 def write_manifest(generation: Path, days_ago: float) -> None:
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
@@ -236,6 +271,7 @@ def write_manifest(generation: Path, days_ago: float) -> None:
 
 async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup, "is_restorable", lambda _: True)
+    monkeypatch.setattr(backup, "_DAMAGE_SHOWN_S", 0)
     monkeypatch.setattr(backup, "_DAY_S", 0.01)
     monkeypatch.setattr(machine.backup, "expire", lambda _: None)
     monkeypatch.setattr(machine.backup, "check", check := AsyncMock(side_effect=OSError))
@@ -246,6 +282,38 @@ async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monke
     async with running(machine.backup._keep_checking(machine.backup.generation("cluster"))):
         await until(lambda: check.call_count > 5)
     assert sorted(path.suffix for path in machine.disk.glob("*/*")) == ["", ".1", ".2", ".3"]
+
+
+@pytest.mark.parametrize("failing", ["check", "expire"])
+async def test_a_generation_is_replaced_only_if_that_helps(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    """If the check fails, the disk has no room for a new base. If the deletion fails, nothing is damaged."""
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
+    assert machine.backup.save_files(generation) == ""
+    (generation / "store/1.base").write_bytes(b"a base")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=5 if failing == "check" else 500))
+    monkeypatch.setattr(backup, "_DAY_S", 0.01)
+    monkeypatch.setattr(machine.backup, "check", check := AsyncMock())
+    monkeypatch.setattr(machine.backup, "expire", Mock())
+    getattr(machine.backup, failing).side_effect = OSError
+    async with running(machine.backup._keep_checking(generation)):
+        await until(lambda: check.call_count > 1 or generation.with_suffix(".1").exists())
+    assert machine.backup.generation("cluster") == generation
+
+
+@pytest.mark.parametrize("has_manifests", [True, False])
+def test_further_failures_do_not_keep_a_damaged_generation(machine: Machine, has_manifests: bool) -> None:
+    series = [machine.disk / f"cluster{suffix}" for suffix in ("", ".1", ".2")]
+    for generation, days_ago in zip(series, (15, 8, 2), strict=True):
+        write_manifest(generation, days_ago)
+        if not has_manifests and generation != series[-1]:
+            base = (generation / "store/MANIFEST").rename(generation / "store/1.base")
+            os.utime(base, (0, now_ms() / 1000 - days_ago * 86_400))
+    for path in (series[0], series[0] / "store"):
+        os.utime(path, (0, now_ms() / 1000 - 8 * 86_400))
+    machine.backup.expire(series[-1])
+    assert sorted(machine.disk.iterdir()) == series[1:]
 
 
 def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
