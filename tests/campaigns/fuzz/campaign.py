@@ -15,11 +15,12 @@ from tests.campaigns.fuzz.shops import SCOPES, WHO, FuzzedShop
 from tests.support.environment import work_folder
 
 _HERE: Final = Path(__file__).parent
-# A caller without any rights is refused before the request is read, so one pass over all operations is enough.
 _KNOWN_SHARE: Final = 0.7
 _ALL_PHASES: Final = "examples,coverage,fuzzing,stateful"
 ALL_PHASES: Final = (
-    dict.fromkeys(WHO, _ALL_PHASES) | {"nobody": "coverage"} | dict.fromkeys(SCOPES, "examples,coverage,fuzzing")
+    dict.fromkeys(WHO, _ALL_PHASES)
+    | {"nobody": "coverage,fuzzing"}
+    | dict.fromkeys(SCOPES, "examples,coverage,fuzzing")
 )
 # It makes very many objects, and needs much less time if Python seldom looks for garbage.
 _SCHEMATHESIS: Final = """

@@ -6,18 +6,13 @@ from pathlib import Path
 
 from tests.campaigns.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
 from tests.campaigns.fuzz.shops import SERVICES, FuzzedShop
-from tests.support.length import length
 
-# In the long form, these kinds of callers together do every phase once.
-_PHASES = length(
-    short={"admin": "examples,coverage,fuzzing"},  # an admin reaches every operation
-    long={"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"},
-)
+_PHASES = {"admin": "examples,coverage,fuzzing"}  # an admin reaches every operation
 _CALLERS = tuple(_PHASES)
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
 # The limits of all operations take thousands of requests. `make verify` tries them.
-_COVERED = length(short="POST /v1/orders", long="")
-_EFFORT = Effort(seed=1, examples=length(short=1, long=3), phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
+_COVERED = "POST /v1/orders"
+_EFFORT = Effort(seed=1, examples=1, phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 
 
 async def test_no_response_breaks_the_document(tmp_path: Path) -> None:
