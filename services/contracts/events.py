@@ -60,10 +60,11 @@ class AllSessionsEnded(Struct, frozen=True):
 
 
 class RoleChanged(Struct, frozen=True):
-    """The data of `account.role_changed` and `account.created`."""
+    """The data of `account.role_changed` and `account.created`. Only the first has a `previous_role`."""
 
     user_id: Id
     role: Role
+    previous_role: Role | None = None
 
 
 class AccountBlocked(Struct, frozen=True):

@@ -125,6 +125,7 @@ class Alarm(StrEnum):
     BACKUP_ON_SAME_DISK = "backup_on_same_disk"
     DISK_FULL = "disk_full"
     API_KEY_CREATED = "api_key_created"
+    OWNER_EMAIL_REMOVED = "owner_email_removed"
 
 
 class AlarmBody(Struct, frozen=True):

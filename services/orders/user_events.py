@@ -4,7 +4,7 @@
 |---|---|
 | `session.ended` | the session's revocation markers (`services/shared/auth/ended_sessions.py`) |
 | `session.all_ended` | the markers that refuse all older tokens, and the restore (`records/restores.py`) |
-| `account.role_changed` | a former admin's marker, disabled API keys and suspended subscriptions |
+| `account.role_changed` | a former admin's marker, and the revocation of their grants |
 | `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
@@ -25,6 +25,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -36,7 +37,9 @@ from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
 from services.orders.fulfilment.blocked_customers import follow_account
 from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.restores import RESTORE_KEY, Lost, read_restore, restore_in
+from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.rules.draft import FORGET_ORDER
 from services.orders.staff.api_keys import ApiKeys
 from services.shared.api.endpoints import Call, post
@@ -51,6 +54,7 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode, write
+from services.shared.store.sealing import DAMAGED, outline
 from services.shared.store.sessions import former_admin_key, signed_out_key
 from services.shared.work import jobs
 
@@ -111,7 +115,7 @@ class UserEventEndpoints:
             if isinstance(data, events.AccountBlocked) and not _has(position, event.id):
                 await follow_account(self._store, txn, data)
             if isinstance(data, events.RoleChanged) and not _has(position, event.id):
-                await self._follow_role(txn, data.user_id, data.role)
+                await self._follow_role(txn, data)
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):
@@ -173,18 +177,28 @@ class UserEventEndpoints:
         elif isinstance(data, events.ContactErased):
             write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), from_reserve(Service.ORDERS)])
 
-    async def _follow_role(self, txn: kvstore.Transaction, user_id: int, role: Role) -> None:
-        marker = former_admin_key(Service.ORDERS, user_id)
-        if role is Role.ADMIN:
+    async def _follow_role(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
+        def is_void(grant: Grant) -> bool:
+            return grant.may_be_of(data.user_id) if data.previous_role is Role.ADMIN else grant.admin == data.user_id
+
+        marker = former_admin_key(Service.ORDERS, data.user_id)
+        if data.role is Role.ADMIN:
             txn.delete(marker)
         else:
             txn.put(marker, b"", lease=kvstore.lease_for(TOKEN_GONE_AFTER_S))
-            await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == user_id)
+            await self._revoke(txn, ApiKeyState.ADMIN_LEFT, is_void)
 
     async def _revoke(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
         """Revoke all access that depends on a void grant, within `txn`."""
         await self._api_keys.disable(txn, why, is_void)
         await suspend_subscriptions(txn, Service.ORDERS, is_void)
+        owner = await txn.range(OWNER_KEY)
+        for record in owner.records:
+            if why is ApiKeyState.RESTORED and owner.is_from_backup(record):
+                continue  # it was restored with the accounts, and the owner must get the alert of that
+            with suppress(*DAMAGED):  # a damaged record gets no emails, and `emails/following.py` reports it
+                if is_void(outline(StoredOwner, record.value).grant):
+                    write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])
 
 
 def _has(position: str, event_id: str) -> bool:

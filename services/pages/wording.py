@@ -159,6 +159,10 @@ ALERTS: Final = {
     ),
     "disk_full": N_("The disk of the shop or of its backups is nearly full. Free some space."),
     "api_key_created": N_("An admin has created an API key. If you did not expect this, check the list of keys."),
+    "owner_email_removed": N_(
+        "The address for emails to the owner was removed, because the person who saved it may no longer be an admin."
+        " Check it under “Setup”."
+    ),
     "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
 }
 JOB_KINDS: Final = {

@@ -35,7 +35,7 @@ def account_changes(before: User, after: User, shop_key: DataKey) -> list[Happen
     subject, data = events.account(after.id), {"user_id": after.id}
     happened: list[Happened] = []
     if before.role is not after.role:
-        happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role}))
+        happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))
     changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
     if before.is_blocked is not after.is_blocked:
         happened.append(block_event(after, shop_key))

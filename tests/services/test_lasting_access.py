@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import uuid
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,14 +12,18 @@ from aiohttp import ClientResponse
 
 from services.admin.audit.run import audit
 from services.contracts import events
+from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.settings import read_owner
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
 from services.shared.events.records import SubscriberKeys
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import WANTED, tell
+from tests.services.test_between_services import restored
 from tests.services.users.test_administration import give
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
+from tests.support.stores import embedded_store
 
 BOOKS = {"name": "Books"}
 URL = {"url": "https://books.example/hook"}
@@ -96,6 +102,62 @@ async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service
     await shop.trust(leaver.id, Role.CUSTOMER)
     await shop.told_orders()
     assert await at.statuses(same_url, resumed) == [401, 200]
+
+
+@pytest.mark.parametrize("service", Service)
+async def test_a_subscription_of_1_0_0_is_suspended_when_any_admin_leaves(shop: Shop, service: Service) -> None:
+    at, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
+
+    async def old(**more: str) -> Any:
+        made = await at.create(leaver, **more)
+        record = await shop.store.get(SubscriberKeys(service, made["id"]).subscription)
+        fields = {name: value for name, value in json.loads(record.value).items() if not name.endswith("_grant")}
+        await shop.store.put(record.key, json.dumps(fields, separators=(",", ":")))
+        return made
+
+    untouched, overlapping = await old(), await at.rotate(admin, await old())
+    same_url, taken_over = [await at.rotate(admin, await old(**more), overlap_s=0) for more in (URL, {})]
+    await shop.register(Role.STAFF)  # a change of a role, but no admin leaves
+    await shop.told_orders()
+    assert await at.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
+
+    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    await shop.told_orders()
+    assert await at.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
+
+    resumed, next_leaver = await at.rotate(admin, same_url), await shop.register(Role.ADMIN)
+    assert (await give(shop, admin, next_leaver.id, "staff")).status == 200
+    await shop.told_orders()
+    assert await at.statuses(resumed) == [401], "it is still unknown who chose the URL"
+
+
+async def test_a_former_admin_gets_no_emails_for_the_owner(shop: Shop) -> None:
+    admin, first, last = [await shop.register(Role.ADMIN) for _ in range(3)]
+    for one in (first, last):
+        saved = await shop.orders.put("/v1/shop/owner-mails", json={"email": one.email}, headers=one.headers)
+        assert saved.status == 200
+    for leaver, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
+        assert (await give(shop, admin, leaver.id, "staff")).status == 200
+        await shop.told_orders()
+        assert (await read_owner(shop.store)).email == address
+        assert list(await recent_alerts(shop.store)) == alerts
+
+
+async def test_a_restore_removes_the_owners_address_only_if_it_is_newer_than_the_backup(tmp_path: Path) -> None:
+    async def save(shop: Shop) -> None:
+        admin = await shop.admin()
+        assert (await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@b.example"}, headers=admin.headers)).ok
+
+    async def address_after_restore(shop: Shop) -> str:
+        await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=0, ended_ms=now_ms() + 1)
+        return (await read_owner(shop.store)).email
+
+    async with embedded_store(tmp_path / "store") as store, Shop(store) as shop:
+        await save(shop)
+        await store.backup(tmp_path / "backup")
+        assert await address_after_restore(shop) == ""  # only the accounts were restored
+    async with embedded_store(await restored(tmp_path / "backup")) as store, Shop(store) as shop:
+        assert await address_after_restore(shop) == "a@b.example"
 
 
 async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop: Shop) -> None:

@@ -37,14 +37,16 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
             await _until(url, partial(session.head, f"{url}/readyz"))
     if email:
         from services.orders.records.settings import StoredOwner, owner_write
+        from services.shared.events.records import Grant
+        from services.shared.store.ids import now_ms
         from services.users.service import create_staff
 
         password = secrets.token_urlsafe(12)
         async with kvstore.connect(store.url("users")) as client:
             # The account may exist: an earlier start may have ended before it showed the password.
-            await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
+            admin = await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
         async with kvstore.connect(store.url("orders")) as client:
-            owner = StoredOwner(email, os.environ.get("SHOP_LANGUAGE", "en")[:2])
+            owner = StoredOwner(email, os.environ.get("SHOP_LANGUAGE", "en")[:2], grant=Grant(admin.id, now_ms()))
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It is shown only this once. You can change it under Account.", flush=True)

@@ -71,6 +71,7 @@ from services.shared.api.uploads import Media, Upload
 from services.shared.emails.mailers import Mailer, NotSent
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
+from services.shared.events.records import Grant
 from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
@@ -237,9 +238,10 @@ class ShopApi:
     async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
         """Choose which emails the owner gets, and where
 
-        The audit log gets the kinds, and not the address.
+        The audit log gets the kinds, and not the address. If you lose the role of admin, the address is removed.
         """
-        new = StoredOwner("" if body.email is None else checked_email(body.email), body.language, body.kinds)
+        email = "" if body.email is None else checked_email(body.email)
+        new = StoredOwner(email, body.language, body.kinds, Grant(call.staff.user_id, now_ms()))
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
         await self._audit.update(call.staff, OWNER_KEY, lambda _: (change, [write]))

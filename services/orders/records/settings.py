@@ -21,6 +21,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.shop import Alarm, OwnerMailsBody, ShopBody, TextBody, TextName
+from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 
@@ -49,7 +50,9 @@ class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
-    pass
+    """The settings of the emails to the owner. `grant` says which admin has saved them."""
+
+    grant: Grant = UNKNOWN_GRANT
 
 
 class StoredAlert(Struct, frozen=True, tag_field="v", tag=1):

@@ -36,16 +36,23 @@ log = structlog.get_logger("services.events")
 
 
 class Grant(Struct, frozen=True):
-    """An act by which an admin got access that outlives their session: they saw a secret, or chose a URL."""
+    """An act by which an admin got access that outlives their session: they saw a secret, or chose an address."""
 
     admin: int
     at_ms: int
+
+    def may_be_of(self, admin: int) -> bool:
+        """Return whether this admin has made the grant, or nobody knows who has."""
+        return self.admin in (admin, UNKNOWN_GRANT.admin)
+
+
+UNKNOWN_GRANT: Final = Grant(0, 0)  # the default for older records, such as the subscriptions of 1.0.0
 
 
 class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     """A third-party service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs
     these, and so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its
-    token. The grants say who chose the URL and who saw the secrets. Those of 1.0.0 are unknown, and None."""
+    token. The grants say who chose the URL and who saw the secrets."""
 
     id: int
     name: str
@@ -57,14 +64,24 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     old_secret: Personal[str] = ""
     old_token_hash: str = ""
     old_until_ms: int = 0
-    url_grant: Grant | None = None
-    secret_grant: Grant | None = None
-    old_secret_grant: Grant | None = None
+    url_grant: Grant | None = UNKNOWN_GRANT
+    secret_grant: Grant | None = UNKNOWN_GRANT
+    old_secret_grant: Grant | None = UNKNOWN_GRANT
 
     @property
     def is_suspended(self) -> bool:
         """Whether it gets no events until an admin rotates its secrets."""
         return not self.token_hash
+
+    @property
+    def grants(self) -> list[Grant]:
+        """The grants of the URL and of the secrets that it has now."""
+        grants = (
+            self.url_grant if self.url else None,
+            self.secret_grant if self.token_hash else None,
+            self.old_secret_grant if now_ms() < self.old_until_ms else None,
+        )
+        return [grant for grant in grants if grant]
 
     def suspended_if(self, is_from_backup: bool) -> Subscription:
         """Return it without tokens if its record is from a backup: it may have been deleted or rotated since."""
@@ -131,11 +148,10 @@ async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_v
     """Suspend the subscriptions that have a void grant, and drop their secrets, within `txn`."""
     for record in (await txn.range(prefix=subscriptions_of(service))).records:
         one = _outline(record)
-        grants = one.url_grant, one.secret_grant, one.old_secret_grant if now_ms() < one.old_until_ms else None
-        if any(grant and is_void(grant) for grant in grants):
+        if any(map(is_void, one.grants)):
             # The same cause must not suspend it again after a rotation. But the URL of a remaining admin stays theirs.
             timeless = one.url_grant and Grant(one.url_grant.admin, 0)
-            url_grant = None if timeless and is_void(timeless) else timeless
+            url_grant = None if timeless and timeless != UNKNOWN_GRANT and is_void(timeless) else timeless
             blank = Subscription(one.id, one.name, one.url, one.types, one.created_ms, "", "", url_grant=url_grant)
             txn.put(record.key, encode(blank))
 
