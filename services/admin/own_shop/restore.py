@@ -14,8 +14,7 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -114,21 +113,19 @@ def main(
     click.echo(f"{directory} has your shop as it was at {moment}. {then}.")
 
 
-@contextmanager
-def _skipping_if_replaced(generation: Path) -> Iterator[None]:
-    """Turn damage in a generation into a warning, if the shop has replaced that generation."""
-    try:
-        yield
-    except (OSError, kvstore.StartupError):
-        if not any(is_restorable(one) for one in series_of(generation) if number_of(one) > number_of(generation)):
-            raise
-        click.echo(f"warning: a damaged file in {generation} is skipped. The shop has made newer backups", err=True)
+def _skip_if_replaced(generation: Path, damage: Exception) -> None:
+    """Warn of damage in a generation that the shop has replaced. Raise `damage` in any other generation."""
+    if not any(is_restorable(one) for one in series_of(generation) if number_of(one) > number_of(generation)):
+        raise damage
+    click.echo(f"warning: a damaged file in {generation} is skipped. The shop has made newer backups", err=True)
 
 
 def _read(generation: Path) -> Generation:
-    with _skipping_if_replaced(generation):
+    try:
         return Generation.read(generation)
-    return Generation(0, 0, generation)
+    except (OSError, kvstore.StartupError) as damage:
+        _skip_if_replaced(generation, damage)
+        return Generation(0, 0, generation)
 
 
 def _refuse_running(backups: Path) -> None:
@@ -184,8 +181,11 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
             files[name] = b"\n".join(dict.fromkeys([*files.get(name, b"").splitlines(), *more.splitlines()])) + b"\n"
 
     for archive in archives[1:]:
-        with _skipping_if_replaced(archive.parent):
+        try:
             older = keys.unpack(archive)
+        except (OSError, kvstore.StartupError) as damage:
+            _skip_if_replaced(archive.parent, damage)
+        else:
             for name in (ERASURES, *MASTER_KEYS):
                 merge(name, older.get(name, b""))
     for replaced in (folder, *set_aside(folder)):  # it may have run on after its backup had failed
