@@ -59,7 +59,7 @@ class AllSessionsEnded(Struct, frozen=True):
     known_until_ms: _Moment = 0
 
 
-class RoleChanged(Struct, frozen=True):
+class RoleChanged(Struct, frozen=True, omit_defaults=True):
     """The data of `account.role_changed` and `account.created`. Only the first has a `previous_role`."""
 
     user_id: Id
