@@ -19,6 +19,7 @@ from tests.support.patience import block_until
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
+EVERY = length(short=4, long=1)  # the keyboard and axe need seconds for a page, so the short form gives them a sample
 SALES_MAX = 5  # on a very busy machine, the units may be gone before the browser has pressed the button
 # Only the faults come back from the browser: the whole result of axe is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
@@ -190,7 +191,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     network = window.context.new_cdp_session(window)
     network.send("Network.enable")
     network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # each page is a first sight
-    for name, (person, address) in pages.items():
+    for number, (name, (person, address)) in enumerate(pages.items()):
         for one in (window, plain):
             one.context.clear_cookies()
             one.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
@@ -206,7 +207,8 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
         weight = first_event + sum(len(answer.body()) for answer in responses[:2])
         if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
             faults.append(f"{name} has {weight} bytes in {[answer.url for answer in responses]}")
-        faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
+        if number % EVERY == 0:
+            faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
 
 
