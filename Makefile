@@ -22,7 +22,7 @@ help:
 	@echo "  make shop RESTORE=DIR rebuild ./my-shop from its backups, with KEYS=FILE and perhaps AT=2030-01-31T13:00:00Z"
 	@echo "                        Add TRIAL=1 to rehearse: that copy has no emails, webhooks, payments or backups"
 	@echo "  make check            lint, types, and the tests nearest to your change: an answer in under a minute"
-	@echo "  make test             lint, types and all tests"
+	@echo "  make test             lint, types, and all tests but those of tests/long.txt"
 	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
@@ -113,11 +113,13 @@ check: lint
 # once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
 # If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+SHARED += $(if $(LONG_TESTS),,$(shell sed -n "s/^tests.*/--deselect='&'/p" tests/long.txt))
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 2 _while-idle _clusters
-	@echo "pytest, six at a time: what is quick, and the pages in a browser"
+	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
-	    $(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
+	    $(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
+	@test -n "$(LONG_TESTS)" || echo "The tests of tests/long.txt have not run. To run all: make verify NAME=test-long"
 
 _clusters:
 	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"

@@ -17,7 +17,7 @@ from hypothesis.internal.conjecture import engine
 
 from kvstore.cli.shared import GC_THRESHOLDS
 from tests.support.environment import SECRETS, work_folder
-from tests.support.in_memory import use_short_segments
+from tests.support.in_memory import use_small_stores
 from tests.support.length import length
 from tests.support.loops import CheckedLoop, IdleClockLoop
 
@@ -32,7 +32,7 @@ engine.MAX_SHRINKING_SECONDS = 10
 hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_examples=length(short=40, long=100))
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
-use_short_segments()
+use_small_stores()
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
 # httpx refuses an empty file.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/fakes/nobody.crt")

@@ -1,4 +1,5 @@
-"""Pages, comments and messages name only targets of the Makefile, and lines of `make verify`, that exist."""
+"""Pages, comments and messages name only targets of the Makefile, and lines of `make verify`, that exist.
+tests/long.txt names only tests that exist."""
 
 from __future__ import annotations
 
@@ -23,3 +24,11 @@ def test_each_named_target_exists() -> None:
 def test_each_named_line_exists() -> None:
     names = {line.name for line in LINES}
     assert [one for one in MENTIONS for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []
+
+
+def test_each_line_of_the_long_tests_names_one_file_or_one_test() -> None:
+    """pytest ignores a line that matches nothing. A line that matches a second test would hide that one too."""
+    for line in re.findall(r"^[^#\n].*", (ROOT / "tests/long.txt").read_text(), re.MULTILINE):
+        file, _, test = line.partition("[")[0].partition("::")
+        source = (ROOT / file).read_text()
+        assert not test or source.count(f"def {test}") == 1, line

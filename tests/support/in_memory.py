@@ -9,9 +9,11 @@ import os
 import tempfile
 
 _IN_MEMORY = "/dev/shm"  # pytest makes a private folder in it
-# Six workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
+# Four workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
 _SEGMENT_BYTES = 1024 * 1024
+# The table of a full-size cache takes megabytes until the garbage collector finds the closed store.
+_BLOCK_CACHE_BYTES = 4 * 1024 * 1024
 
 
 def folder() -> str:
@@ -23,14 +25,16 @@ def folder() -> str:
     return tempfile.gettempdir()
 
 
-def use_short_segments() -> None:
-    """Let the stores of this process reserve little room for their logs, if their files are in memory.
+def use_small_stores() -> None:
+    """Let the stores of this process reserve little room for their logs and caches, if their files are in memory.
     There, to reserve 64 MiB takes longer than most tests."""
     from kvstore.raft.log.wal import Wal
     from kvstore.server import identity
+    from kvstore.state.storage import storage
 
     if tempfile.gettempdir() == _IN_MEMORY:
         vars(identity)["SEGMENT_BYTES"] = vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
+        vars(storage)["_BLOCK_CACHE_BYTES"] = _BLOCK_CACHE_BYTES
 
 
 if __name__ == "__main__":

@@ -13,13 +13,11 @@ from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import Running, running
 from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
-from tests.support.length import length
 from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
-EVERY = length(short=4, long=1)  # the keyboard and axe need seconds for a page, so the short form gives them a sample
 SALES_MAX = 5  # on a very busy machine, the units may be gone before the browser has pressed the button
 # Only the faults come back from the browser: the whole result of axe is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
@@ -57,8 +55,7 @@ def shop(started: Running) -> Iterator[Running]:
 _WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
 
 
-# In the short form, the first day of an owner is the journey without a script (`admin/test_own_shop.py`).
-@pytest.mark.parametrize(("has_script", "by_keyboard"), length(short=_WAYS[:1], long=_WAYS))
+@pytest.mark.parametrize(("has_script", "by_keyboard"), _WAYS)
 def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
     journeys.register(customer)
@@ -191,7 +188,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     network = window.context.new_cdp_session(window)
     network.send("Network.enable")
     network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # each page is a first sight
-    for number, (name, (person, address)) in enumerate(pages.items()):
+    for name, (person, address) in pages.items():
         for one in (window, plain):
             one.context.clear_cookies()
             one.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
@@ -207,8 +204,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
         weight = first_event + sum(len(answer.body()) for answer in responses[:2])
         if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
             faults.append(f"{name} has {weight} bytes in {[answer.url for answer in responses]}")
-        if number % EVERY == 0:
-            faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
+        faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
 
 
