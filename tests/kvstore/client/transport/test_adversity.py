@@ -8,6 +8,7 @@ unknown outcome at most once.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 
 import pytest
@@ -72,6 +73,9 @@ async def test_additions_under_adversity(seed: int) -> None:
             await asyncio.gather(*(worker(kv) for _ in range(12)))
             done.set()
             await trouble
+            # The client may not know yet that its connection and its session have ended. One write finds that out.
+            with contextlib.suppress(OutcomeUnknown):
+                await kv.add(b"n", 0, timeout=20)
             final = (await kv.add(b"n", 0, timeout=20)).value
             assert kv._loop_state().sessions._in_flight_bytes == 0
             assert not kv._loop_state().sessions._line
