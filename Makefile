@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _while-idle
+.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
 
 help:
 	@echo "Every day"
@@ -112,10 +112,10 @@ check: lint
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
 # once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
 # If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
-SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
-SHARED += $(if $(LONG_TESTS),,$(shell sed -n "s/^tests.*/--deselect='&'/p" tests/long.txt))
+LEFT_OUT := $(if $(LONG_TESTS),,$(shell sed -n -e "s/^tests.*::.*/--deselect='&'/p" -e "s/^tests/--ignore=&/p" tests/long.txt))
+SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(LEFT_OUT)
 test: $(VENV)/installed-to-test
-	@$(MAKE) --no-print-directory -j 2 _while-idle _clusters
+	@$(MAKE) --no-print-directory -j 3 lint _compile-tests _clusters
 	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
 	    $(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
@@ -125,10 +125,9 @@ _clusters:
 	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"
 	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/campaigns/simulation
 
-# This takes the CPU time that the clusters leave. It also compiles the tests, or each worker of pytest would do that.
-_while-idle:
-	@nice -n 19 $(MAKE) --no-print-directory lint
-	@nice -n 19 $(BIN)/python -m pytest --collect-only -qq > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+# Without this, each worker of pytest would compile all tests.
+_compile-tests:
+	@$(BIN)/python -m pytest --collect-only -qq $(LEFT_OUT) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
 
 docs: $(VENV)/installed-to-test
 	@echo "sphinx-build"

@@ -26,9 +26,9 @@ def test_each_named_line_exists() -> None:
     assert [one for one in MENTIONS for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []
 
 
-def test_each_line_of_the_long_tests_names_one_file_or_one_test() -> None:
+def test_each_line_of_the_long_tests_names_a_path_or_a_test() -> None:
     """pytest ignores a line that matches nothing. A line that matches a second test would hide that one too."""
     for line in re.findall(r"^[^#\n].*", (ROOT / "tests/long.txt").read_text(), re.MULTILINE):
         file, _, test = line.partition("[")[0].partition("::")
-        source = (ROOT / file).read_text()
-        assert not test or source.count(f"def {test}") == 1, line
+        assert (ROOT / file).exists(), line
+        assert not test or (ROOT / file).read_text().count(f"def {test}") == 1, line

@@ -1,7 +1,7 @@
 """A small campaign for every `make test`: a few fixed seeds, on all cores.
 
-It tests that there is no violation, that everything which a campaign counts has happened, and that a seed decides
-everything. `make sim SEEDS=1000` runs a full campaign.
+It tests that there is no violation, and that a seed decides everything. A long test adds seeds until everything which a
+campaign counts has happened. `make sim SEEDS=1000` runs a full campaign.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.campaigns.simulation.report.terminal import ROWS
 from tests.support.length import length
 
 ROOT = Path(__file__).parents[3]
-RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=4, long=24))]
+RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=2, long=24))]
 # If something has not happened in these runs, more follow, two at a time. It counts as impossible after this seed.
 SEED_MAX = 40
 FURTHER_S = length(short=30.0, long=60.0)  # the duration of such a run, in virtual seconds
@@ -86,10 +86,23 @@ def missing_in(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
     return faults, [called for name, called in ROWS if not any(total[name] for total in totals)]
 
 
+def violations_in(reports: list[dict[str, Any]]) -> str:
+    return "\n\n".join(
+        f"{found['rule']}: {found['options']}\n{found['violation']}\n{found['story']}"
+        for report in reports
+        for found in report["violations"]
+    )
+
+
 @pytest.fixture(scope="module")
-def reports() -> list[dict[str, Any]]:
+def report() -> dict[str, Any]:
+    return result_of(start(_CAMPAIGN, RUNS))
+
+
+@pytest.fixture
+def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
     """The report of `RUNS`, and those of further runs. These have few kinds of fault besides the missing ones."""
-    found = [result_of(start(_CAMPAIGN, RUNS))]
+    found = [report]
     for first in range(len(RUNS) + 1, SEED_MAX, 2):
         faults, others = missing_in(found)
         if found[-1]["violations"] or not (faults or others):
@@ -106,21 +119,17 @@ def reports() -> list[dict[str, Any]]:
     return found
 
 
-def test_nothing_is_violated(reports: list[dict[str, Any]]) -> None:
-    told = [
-        f"{found['rule']}: {found['options']}\n{found['violation']}\n{found['story']}"
-        for report in reports
-        for found in report["violations"]
-    ]
-    assert not told, "\n\n".join(told)
-    assert reports[0]["total"]["runs"] == len(RUNS)
+def test_nothing_is_violated(report: dict[str, Any]) -> None:
+    assert not (told := violations_in([report])), told
+    assert report["total"]["runs"] == len(RUNS)
+    each = {floor["what"]: floor for floor in report["floors"] if "each seed" in floor["what"]}
+    assert len(each) == 3
+    assert all(floor["value"] >= floor["least"] for floor in each.values()), each
 
 
 def test_everything_that_a_campaign_counts_happened(reports: list[dict[str, Any]]) -> None:
+    assert not (told := violations_in(reports)), told
     assert missing_in(reports) == ([], [])
-    each = {floor["what"]: floor for floor in reports[0]["floors"] if "each seed" in floor["what"]}
-    assert len(each) == 3
-    assert all(floor["value"] >= floor["least"] for floor in each.values()), each
 
 
 @pytest.mark.parametrize(
