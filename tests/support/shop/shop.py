@@ -56,7 +56,8 @@ from tests.support.shop.programs import as_program
 PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
 CREDIT_SECRETS = [new_secret()]
-_numbers = itertools.count(1)
+# Ids of users. They begin above the small ids that tests write by hand for "another user".
+_numbers = itertools.count(1_000_001)
 
 NO_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
 
