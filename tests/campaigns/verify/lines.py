@@ -131,7 +131,13 @@ LINES: Final = (
     ),
     Line(
         "sim", "{size} seeds from {seed}", "python -m tests.campaigns.simulation --seeds {size} --first {seed}",
-        (*_STORE, "tests/campaigns/simulation"), 22, 400,
+        (*_STORE, "tests/campaigns/simulation"), 22, 200,
+    ),
+    # On two slow cores, 400 seeds do not fit into the time limit of one line.
+    Line(
+        "sim-more", "{size} seeds from {seed} + {size}",
+        "python -m tests.campaigns.simulation --seeds {size} --first $(({seed} + {size}))",
+        (*_STORE, "tests/campaigns/simulation"), 22, 200,
     ),
     Line(
         "costs", "{size} min, seed {seed}", "python -m tests.campaigns.costs --minutes {size} --seed {seed}",
