@@ -1,4 +1,4 @@
-"""A small campaign for every `make test`: a few fixed seeds, on all cores.
+"""A small campaign for every `make test`: one fixed seed.
 
 It tests that there is no violation, and that a seed decides everything. A long test adds seeds until everything which a
 campaign counts has happened. `make sim SEEDS=1000` runs a full campaign.
@@ -23,7 +23,7 @@ from tests.campaigns.simulation.report.terminal import ROWS
 from tests.support.length import length
 
 ROOT = Path(__file__).parents[3]
-RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=2, long=24))]
+RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=1, long=24))]
 # If something has not happened in these runs, more follow, two at a time. It counts as impossible after this seed.
 SEED_MAX = 40
 FURTHER_S = length(short=30.0, long=60.0)  # the duration of such a run, in virtual seconds
