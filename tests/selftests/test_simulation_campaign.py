@@ -158,11 +158,19 @@ def test_ctrl_c_prints_the_results_so_far_and_leaves_no_process(ending: signal.S
 import os, sys, time
 from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import conduct
+from tests.campaigns.simulation.report.campaign import Summary
 from tests.selftests.test_simulation_campaign import fine
+
+# A worker gets its next seed before its result is counted. So the test waits for both.
+def note(summary, outcome, count=Summary.note):
+    count(summary, outcome)
+    open(f"{sys.argv[1]}/counted.{outcome.options.seed}", "w").close()
+
+Summary.note = note
 
 def run(options):
     if options.seed > 2:
-        open(f"{sys.argv[1]}/pid.{options.seed}", "w").write(str(os.getpid()))
+        open(f"{sys.argv[1]}/pid.{os.getpid()}", "w").close()
         time.sleep(600)
     return fine(options)
 
@@ -184,7 +192,7 @@ sys.exit(command.main(["--seeds", "10", "--jobs", "2"]))
     with process:
         try:
             until = time.monotonic() + 30
-            while len(list(tmp_path.glob("pid.*"))) < 2:
+            while len(list(tmp_path.glob("pid.*"))) < 2 or len(list(tmp_path.glob("counted.*"))) < 2:
                 assert process.poll() is None, process.communicate()
                 assert time.monotonic() < until
                 time.sleep(0.01)
@@ -198,7 +206,7 @@ sys.exit(command.main(["--seeds", "10", "--jobs", "2"]))
     assert process.returncode == 130
     for path in tmp_path.glob("pid.*"):
         with pytest.raises(ProcessLookupError):
-            os.kill(int(path.read_text()), 0)
+            os.kill(int(path.suffix[1:]), 0)
 
 
 # --- sums and floors --------------------------------------------------------------------------------------------------
