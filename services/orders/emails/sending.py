@@ -42,8 +42,7 @@ from services.orders.records.settings import read_owner
 from services.orders.records.texts import open_text
 from services.orders.rules.draft import full_order
 from services.orders.rules.notifications import Notice, OrderEmail, is_outdated
-from services.orders.rules.payment_rules import REASON_CANCELLED
-from services.orders.rules.reconciliation_rules import MONEY_CAME_BACK
+from services.orders.rules.payment_rules import OUR_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.store.ids import now_ms
@@ -55,7 +54,6 @@ from services.shared.work import jobs
 from services.shared.work.worker import PAUSE_S, Worker
 
 _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
-_OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
 # Of each process. Both keep the mailer's connections busy while some wait for the store, or for a slow connection.
 # The first counts emails and not batches, because most batches of a shop that is not very busy have only one.
@@ -165,7 +163,7 @@ class OrderEmails:
         values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
         if values.get("message"):
             message = await open_text(self._store, values["message"])
-            values["message"] = "" if message in _OUR_REASONS else message
+            values["message"] = "" if message in OUR_REASONS else message
         files = papers.attachments if kind in CONFIRMATIONS else ()
         await self._deliver(job.subject, kind, contact.email, language, values, files)
         return []

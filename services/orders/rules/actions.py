@@ -138,19 +138,19 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
         if trials.allows(payment_rules.mark_failed, number, ""):
             yield ActionBody(OrderAction.MARK_FAILED, number)
     order = trials.found.order
-    if trials.allows(payment_rules.refund, 1, ""):
+    if trials.allows(payment_rules.refund, None, ""):
         refunded = trials.refunded
         units = tuple(
             LineItem(line.sku, 0 if line.missed else line.shipped - refunded.shipped_units(line))
             for line in order.lines
             if refunded.left(line)
         )
-        is_paid = order.captured >= order.owed
+        has_parts = order.captured >= order.owed and trials.allows(payment_rules.check_refund_count)
         yield ActionBody(
             OrderAction.REFUND,
-            lines=units if is_paid else (),
+            lines=units if has_parts else (),
             amount=order.refundable,
-            shipping=refunded.shipping_left if is_paid else 0,
+            shipping=refunded.shipping_left if has_parts else 0,
         )
 
 

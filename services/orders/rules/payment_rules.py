@@ -56,6 +56,8 @@ from services.shared.problems import Problem, field_problem
 # their number is limited.
 PAYMENTS_MAX: Final = 20
 REFUNDS_MAX: Final = 50
+# Further refunds of all that is left, without which a cancellation may never end. One is enough, unless it fails.
+REFUNDS_SPARE: Final = 10
 # A webhook reports when the customer has confirmed a payment. The provider is also polled at this interval, in case the
 # webhook is lost. Later the interval is a tenth of the payment's age: an abandoned payment page costs 36 requests in
 # half an hour.
@@ -64,6 +66,8 @@ ACTION_POLL_MS: Final = 15_000
 LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
+MONEY_CAME_BACK: Final = "money_came_back"  # also an attention code. docs/shop/orders.md says what staff can do
+OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
@@ -253,7 +257,7 @@ def refund(
     """Refund `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
     Each line has a number of shipped units, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
     `invalid_body`, `amount_too_large`, `too_many_refunds`."""
-    check_refund_count(draft)
+    check_refund_count(draft, spare=0 if amount is not None or lines or shipping else REFUNDS_SPARE)
     order, purpose = draft.order, NO_PURPOSE
     if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
         # The tax of such a refund would be a guess: it is not known yet which goods are paid.
@@ -314,9 +318,9 @@ def to_credit(draft: Draft, new: Refund) -> Refund:
     return draft.put(new, to_credit=True)
 
 
-def check_refund_count(draft: Draft) -> None:
+def check_refund_count(draft: Draft, spare: int = 0) -> None:
     """Raise `Problem` `too_many_refunds` if staff may not add another refund."""
-    if draft.order.refunds >= REFUNDS_MAX:
+    if draft.order.refunds >= REFUNDS_MAX + spare:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
 
 
@@ -466,6 +470,8 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
         left = amount_text(rest, failed.currency)
         raise Problem("order_state", f"Only {left} of the payment are left: a refund or a dispute gave the rest back")
     refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
+    if _was_repeated(draft, failed) and purpose.amount > refunded.overpaid():
+        raise Problem("order_state", "A later refund has paid for the same goods. If money is missing, refund that")
     if not refunded.allows(purpose):
         raise Problem("order_state", "Another refund has given the money for the same goods back")
     if may_mean_missed_units(draft, failed):
@@ -476,6 +482,19 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)
     settle(draft)
     return settled
+
+
+def _was_repeated(draft: Draft, failed: Refund) -> bool:
+    """Return whether a failed refund is for cancelled or returned units of a sale, and a later refund counts for such
+    units: one at the provider, or one that followed a won dispute."""
+    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        return False
+    if not (failed.return_number or failed.reason in OUR_REASONS or any(line.is_cancelled for line in failed.lines)):
+        return False
+    later = (
+        one for one in draft.refunds.values() if one.number > failed.number and one.state is not RefundState.FAILED
+    )
+    return any(one.origin is not RefundOrigin.SHOP or one.reason == MONEY_CAME_BACK for one in later)
 
 
 def mark_failed(draft: Draft, number: int, note: str) -> Refund:

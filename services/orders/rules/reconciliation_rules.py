@@ -15,7 +15,6 @@ completes, the payment is reconciled again.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from services.contracts.orders import Disputes, HoldReason, RefundOrigin
 from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
@@ -23,9 +22,8 @@ from services.orders.providers.provider import Charge
 from services.orders.records.orders import Payment, Refund
 from services.orders.rules import payment_rules
 from services.orders.rules.draft import Draft, settle
+from services.orders.rules.payment_rules import MONEY_CAME_BACK
 from services.orders.rules.refund_parts import Refunded, overpaid
-
-MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/shop/orders.md says what staff can do
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:

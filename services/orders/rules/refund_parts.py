@@ -12,6 +12,8 @@ are refunded. If the lamp comes back, 70 are refunded.
   not counted against that loss.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
 - A chargeback or an external refund names no lines. It counts for whichever goods are cancelled or returned first.
+- If the shop has less than their price, units are refunded for less. If it has the money again, the rest goes back once
+  a unit of their line is cancelled or returned.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
 
 A refund that has failed counts for nothing. Amounts are in minor units, and include tax.
@@ -137,7 +139,7 @@ class Refunded:
         lines = {one.sku: one for one in first}
         for line in self._order.lines:
             kept = line.total - first_units(line, self._given_up(line) + max(line.returned, self.shipped_units(line)))
-            amount = max(0, self.left(line) - kept)
+            amount = max(0, self.left(line) - kept) if line.cancelled or line.returned else 0
             lines[line.sku] = replace(lines.get(line.sku) or RefundLine(line.sku, 0, 0), amount=amount)
         is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)
         return Purpose(tuple(one for one in lines.values() if one.amount), self.shipping_left if is_all_gone else 0)

@@ -80,7 +80,7 @@ def refunded_shipped(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("refunded_missed")
 def refunded_missed(case: Case) -> Iterator[Difference]:
     """While units that did not arrive are neither shipped again nor cancelled, staff refund no unit of their line,
-    except with all the money. Otherwise a lost unit could be refunded twice."""
+    except with all the money that the shop has. Otherwise a lost unit could be refunded twice."""
     refunds = {one.number: one for one in case.refunds}
     shipments = {one.number: one for one in case.shipments}
     missed: Counter[str] = Counter()  # `-=` stops at 0
@@ -100,6 +100,10 @@ def refunded_missed(case: Case) -> Iterator[Difference]:
             elif number not in lost:
                 lost.add(number)
                 missed += goods
+        elif event.type == "order.dispute_opened":
+            given += event.data.get("amount", 0)
+        elif event.type == "order.dispute_won":
+            given -= event.data.get("amount", 0)
         elif event.type.startswith("refund.") and (refund := refunds.pop(number, None)):
             given += refund.amount
             if given < case.order.captured and not refund.return_number:

@@ -262,12 +262,16 @@ class OrderRules(RuleBasedStateMachine):
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
         """Check refunds. `gone` are the units that were cancelled or came back. At most their price goes back. All of
-        it does, unless an earlier refund may have been for them, or the shop does not have the money."""
+        it does, unless an earlier refund may have been for them, or the shop does not have the money. If staff have
+        refunded units of the same line for less than their price, the missing money may go back too."""
         order = before.order
         price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
         back = self.order.refunded - order.refunded
-        assert 0 <= back <= price
-        earlier = (one for one in before.refunds.values() if one.state != "failed")
+        earlier = [one for one in before.refunds.values() if one.state != "failed"]
+        prices = {line.sku: line.unit_price for line in order.lines if line.sku in gone}
+        by_staff = (line for one in earlier if not one.return_number for line in one.lines if not line.is_cancelled)
+        missing = sum(max(0, line.quantity * prices.get(line.sku, 0) - line.amount) for line in by_staff)
+        assert 0 <= back <= price + missing
         may_count = any(one.origin != "shop" or any(line.sku in gone for line in one.lines) for one in earlier)
         if order.captured >= order.owed and not may_count and not order.disputes.taken:
             assert back == min(price, order.captured - order.refunded)
@@ -756,6 +760,8 @@ def bring_to_an_end(rules: OrderRules) -> None:
         for number, refund in rules.full_order().refunds.items():
             if refund.state == "failed":
                 rules.command(lambda draft, number=number: payment_rules.settle_outside(draft, number, "by transfer"))
+        if rules.order.state is OrderState.CANCELLING:  # less is left than the failed refund was for
+            rules.refund(None)
         rules.work_until_nothing_is_due()
     order = rules.order
     assert order.state in _ENDED, f"staff cannot complete an order that is {order.state}: {order}"

@@ -10,10 +10,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
-from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.orders import CaptureMode, LineItem, OrderAction
 from services.contracts.prices import Taxed
 from services.contracts.states import OrderState
+from services.orders.records.restores import Restore
 from services.orders.rules import fulfilment_rules, payment_rules
+from services.orders.rules.actions import overview_of
 from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import NO_PURPOSE, taken_from
 from tests.services.orders.rules.order_rules import ADDRESS, OrderRules
@@ -53,9 +55,11 @@ def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch)
 def rules() -> Iterator[OrderRules]:
     rules = OrderRules()
     yield rules
-    rules.the_auditor_finds_nothing()
-    rules.the_bank_says_the_same()
-    rules.teardown()
+    try:
+        rules.the_auditor_finds_nothing()
+        rules.the_bank_says_the_same()
+    finally:
+        rules.teardown()  # otherwise later tests would get its clock and its limits
 
 
 def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: OrderRules) -> None:
@@ -414,6 +418,98 @@ def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: O
         rules.money_moves_without_us(6, how)  # this look finds nothing new
         rules.work_off()
         assert not rules.order.attention_codes
+
+
+@pytest.mark.parametrize("earlier", [0, 2], ids=["first refund", "last refund"])
+def test_the_rest_can_be_refunded_after_a_dispute_has_made_a_refund_fail(rules: OrderRules, earlier: int) -> None:
+    """In the past, an order with its number of refunds could not end: the failed refund was too large to be settled."""
+    rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
+    for _ in range(earlier):
+        rules.refund(1)
+        rules.work_off()
+    rules.cancel(0)
+    rules.money_moves_without_us(4, "charge back")
+    rules.work_off()
+    assert payment_rules.REFUND_FAILED in rules.order.attention_codes
+    actions = overview_of(rules.full_order(), rules.now_ms, Restore(), is_staff=True).actions
+    assert [one.amount for one in actions if one.name is OrderAction.REFUND] == [5 - earlier]
+    rules.refund(None)
+    rules.work_off()
+    assert (rules.order.state, rules.order.refunded) == (OrderState.CANCELLED, 5)
+
+
+def test_refunds_of_the_rest_have_a_limit_too(rules: OrderRules) -> None:
+    rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
+    limit = payment_rules.REFUNDS_MAX + payment_rules.REFUNDS_SPARE
+    for _ in range(limit + 1):
+        rules.refund(None)
+        rules.work_off()
+        rules.a_refund_fails_later(rules.order.refunds)
+    assert (rules.order.refunds, rules.order.refunded) == (limit, 0)
+    rules.settle_outside(limit)
+    assert rules.order.refunded == 9
+
+
+def test_the_undisputed_rest_can_be_refunded_while_a_parcel_is_lost(shipped: OrderRules) -> None:
+    """In the past, the auditor reported this refund. The lost cup is not paid twice when the dispute is won."""
+    shipped.money_moves_without_us(1, "charge back")
+    shipped.work_off()
+    shipped.lose(1)
+    shipped.refund(None)
+    shipped.the_auditor_finds_nothing()
+    shipped.money_moves_without_us(1, "win")
+    shipped.work_off()
+    shipped.cancel_line("cup", 1)
+    assert (shipped.order.lines[0].cancelled, shipped.order.refunded) == (1, 9)
+
+
+def test_a_refund_of_the_undisputed_rest_does_not_give_away_a_won_dispute(shipped: OrderRules) -> None:
+    """In the past, the cancellation of the pot paid for the cups too, which the customer kept."""
+    shipped.money_moves_without_us(9, "charge back")
+    shipped.work_off()
+    shipped.refund(None)
+    shipped.work_off()
+    shipped.money_moves_without_us(9, "win")
+    shipped.work_off()
+    assert shipped.order.refunded == 1
+    shipped.cancel_line("pot", 1)
+    assert shipped.order.refunded == 1 + 4
+    shipped.ask_to_return("cup", 1, is_accepted=True)
+    shipped.receive(1, None, None, None)
+    assert shipped.order.refunded == 4 + 3 + 3  # staff had named both cups
+
+
+@pytest.mark.parametrize("how", ["returned", "cancelled"])
+def test_a_failed_refund_that_a_won_dispute_has_repeated_is_not_owed(rules: OrderRules, how: str) -> None:
+    """In the past, staff were told to pay it again, if the line had other units."""
+    rules.begin([2], [3], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
+    if how == "returned":
+        rules.ask_to_return("cup", 1, is_accepted=True)
+        rules.receive(1, None, None, None)
+    else:
+        rules.cancel_line("cup", 1)
+    rules.work_off()
+    for number in (1, 2):
+        rules.a_refund_fails_later(number)
+        assert number in overview_of(rules.full_order(), rules.now_ms, Restore(), is_staff=True).owed_refunds
+        for move in ("charge back", "win"):
+            rules.money_moves_without_us(6, move)
+            rules.work_off()
+        rules.settle_outside(number)
+        assert (rules.order.refunds, rules.order.refunded) == (number + 1, 3)
+
+
+@pytest.mark.parametrize("is_at_provider", [True, False])
+def test_a_failed_refund_is_owed_unless_a_later_one_counts_for_it(shipped: OrderRules, is_at_provider: bool) -> None:
+    shipped.cancel_line("pot", 1)
+    shipped.work(0, "declined", 0, lost=False, twice=False)
+    if is_at_provider:
+        shipped.money_moves_without_us(4, "refund")
+    else:
+        shipped.refund(4)  # goodwill
+    shipped.work_off()
+    shipped.settle_outside(1)
+    assert shipped.order.refunded == (4 if is_at_provider else 8)
 
 
 def test_money_beyond_the_price_goes_back_without_tax() -> None:
