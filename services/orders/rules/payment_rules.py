@@ -66,7 +66,7 @@ ACTION_POLL_MS: Final = 15_000
 LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
-MONEY_CAME_BACK: Final = "money_came_back"  # also an attention code. docs/shop/orders.md says what staff can do
+MONEY_CAME_BACK: Final = "money_came_back"
 OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
 # The provider is working on the payment, and the customer can only wait.

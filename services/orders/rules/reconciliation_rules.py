@@ -120,7 +120,7 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
         newest = known.pop()
         total -= newest.amount
         reverse(draft, newest, MONEY_CAME_BACK)
-        draft.want_attention(MONEY_CAME_BACK)
+        draft.want_attention("money_came_back")
     payment = draft.payments[attempt]
     # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
     amount = min(least - total, payment.captured - payment.refunded)
@@ -139,7 +139,7 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
     if twice > payment.given_twice:
         draft.hold(HoldReason.GIVEN_TWICE)
     elif twice < payment.given_twice and not charge.charged_back:  # otherwise it may have become a dispute
-        draft.want_attention(MONEY_CAME_BACK)
+        draft.want_attention("money_came_back")
     if twice != payment.given_twice:
         draft.put(payment, given_twice=twice)
 
