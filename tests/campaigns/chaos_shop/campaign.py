@@ -81,6 +81,8 @@ ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
+# Faults go on for up to this multiple of their time while orders are missing. A busy machine was 19 % short of them.
+_OVERTIME = 1.5
 _EMAILS_REFUSED = 0.1  # the share of emails that the server refuses for now
 _EMAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
 _STORIES_MAX = 20
@@ -152,6 +154,7 @@ class ShopChaos(Campaign[Options]):
         self.figures = Statistics()
         self.simulation: Simulation | None = None
         self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
+        self._orders_min = int(ORDERS_PER_MINUTE * options.minutes)
         self._lanes = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
 
     @property
@@ -248,10 +251,12 @@ class ShopChaos(Campaign[Options]):
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
     ) -> None:
         """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until
-        there were enough. At the end all processes run again. Raises Violation."""
+        there were enough kills and orders. At the end all processes run again. Raises Violation."""
 
         def left_s() -> float:
-            return lasts_s - self.now() if self.processes_killed >= self._kills_min else math.inf
+            assert self.simulation is not None
+            ends_s = lasts_s if len(self.simulation.ledger.orders) >= self._orders_min else _OVERTIME * lasts_s
+            return ends_s - self.now() if self.processes_killed >= self._kills_min else math.inf
 
         for kill in kills:
             await asyncio.sleep(max(0.0, min(kill.pause_s, left_s())))
@@ -508,7 +513,7 @@ class ShopChaos(Campaign[Options]):
         orders = figures.shoppers.orders_placed if figures.shoppers is not None else 0
         rarest = min(figures.failures, key=lambda kind: figures.failures[kind], default="")
         rarest_count = figures.failures.get(rarest, 0)
-        orders_min, kills_min = int(ORDERS_PER_MINUTE * minutes), self._kills_min
+        orders_min, kills_min = self._orders_min, self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
         after_min = self.options.orders_after
         broken = {violation.rule for violation in self.violations}
