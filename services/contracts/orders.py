@@ -549,7 +549,8 @@ class OverviewBody(Struct, frozen=True):
     moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
     and those of a bank transfer or of cash. Send `version` as `If-Match` with a command. Then the command is refused if
     somebody has changed the order since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and
-    this is their own order. So somebody else has to decide on its money."""
+    this is their own order. So somebody else has to decide on its money. `owed_rest` is the amount that staff still
+    have to refund, for failed refunds of which only a part is owed."""
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -560,6 +561,7 @@ class OverviewBody(Struct, frozen=True):
     turns: list[Turn]
     shipping_hold: ShippingHold | None
     owed_refunds: tuple[int, ...]
+    owed_rest: int
     disputes: Disputes | None
     has_documents: bool
     version: str

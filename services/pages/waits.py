@@ -86,6 +86,9 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         if refund.state is RefundState.FAILED and refund.number in view.owed_refunds:
             amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
             yield Party.SHOP, N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount
+    if view.owed_rest:
+        amount = {"amount": reader.money(view.owed_rest, view.order.currency)}
+        yield Party.SHOP, N_("A refund has failed. The shop still has to refund %(amount)s."), amount
 
 
 def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:

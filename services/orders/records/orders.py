@@ -172,6 +172,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
+    - `withheld`: what staff have kept of the price of returned units, as item and amount (`failed_refunds.py`).
     - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with spaces between
       them. The reasons of a hold are among them.
@@ -236,6 +237,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     changes: int = 0
     text_key: bytes = b""
     metadata: dict[str, str] = {}
+    withheld: tuple[tuple[int, int], ...] = ()
 
     @property
     def version(self) -> str:
@@ -432,6 +434,8 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
     - `to_credit`: the customer gets store credit. So the refund is not on the books of the payment's provider.
     - `request_key`: if `origin` is not the shop, the key was never sent.
+    - `repeats`: what it pays of failed refunds, each as their number, item and amount (`failed_refunds.py`).
+    - `ever_by_others`: the money of all external refunds and disputes before this refund.
     """
 
     machine: ClassVar[StateMachine[Any, Any]] = REFUND
@@ -455,6 +459,8 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     lines: tuple[RefundLine, ...] = ()
     shipping: tuple[Taxed, ...] = ()
     by_rate: tuple[Taxed, ...] = ()
+    repeats: tuple[tuple[int, int, int], ...] = ()
+    ever_by_others: int = 0
 
     @property
     def is_goodwill(self) -> bool:

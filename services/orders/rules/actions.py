@@ -31,6 +31,7 @@ from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, staff_rights
 from services.orders.rules.bodies import order_of, payment_body, visible
 from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.failed_refunds import still_owed
 from services.orders.rules.next_steps import turns_of
 from services.orders.rules.refund_parts import Refunded
 from services.shared.problems import Problem
@@ -48,7 +49,9 @@ def overview_of(
 ) -> OverviewBody:
     """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
     trials = _Trials(found, now_ms, restore)
-    owed = tuple(number for number in found.refunds if trials.allows(payment_rules.settle_outside, number, ""))
+    rests = still_owed(Draft(found, now_ms))
+    owed = tuple(one for one in found.refunds if trials.allows(payment_rules.settle_outside, one, "", rests[one]))
+    owed_rest = min(rests.total(), found.order.refundable) - sum(rests[one] for one in owed)
     trials.needs_colleague = needs_colleague
     actions = list(_of_customers(trials))
     if is_staff:
@@ -64,6 +67,7 @@ def overview_of(
         turns=list(turns_of(found)),
         shipping_hold=_shipping_hold(trials, is_staff=is_staff),
         owed_refunds=owed,
+        owed_rest=max(0, owed_rest),
         disputes=found.order.disputes if is_staff else None,
         has_documents=found.order.documents > 0,
         version=found.order.version,

@@ -20,7 +20,7 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.orders.records.orders import OrderLine, Return, Shipment
-from services.orders.rules import payment_rules
+from services.orders.rules import failed_refunds, payment_rules
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem, field_problem
@@ -351,8 +351,11 @@ def receive_return(
             for line, quantity in _lines_of(draft, received)
         ]
         refund_number = payment_rules.give_back(
-            draft, amount, f"return {number}", refunded.unpaid(units), number
+            draft, amount, f"return {number}", refunded.unpaid(units), return_number=number
         ).number
+    if amount < due:
+        rest = Refunded(draft).unpaid([RefundLine(line.sku, 0, 0) for line, _ in _lines_of(draft, received)])
+        failed_refunds.withhold(draft, rest, due - amount)
     if state is approved.state:  # an event is needed for each parcel, also without a new state
         draft.add_event(f"return.{state}", number=number)
     return draft.put(

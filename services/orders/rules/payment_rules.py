@@ -49,7 +49,8 @@ from services.orders.providers.provider import (
 )
 from services.orders.records.orders import SMALL_UNITS, Order, Payment, Refund, Reservation, StockHeld
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
-from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_units, overpaid
+from services.orders.rules.failed_refunds import allocate, ever_by_others, lower_withheld, repeated_by, still_owed
+from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, missed_skus, overpaid
 from services.shared.problems import Problem, field_problem
 
 # A customer who tries several cards does not need twenty attempts. Each read of an order reads all its payments, so
@@ -271,7 +272,7 @@ def refund(
         amount = purpose.amount if is_typed else min(purpose.amount, order.refundable)
     elif amount is None:
         purpose = Refunded(draft).everything(is_cancelled=False)
-    return give_back(draft, amount, reason, purpose)
+    return give_back(draft, amount, reason, purpose, is_asked=True)
 
 
 def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
@@ -324,9 +325,9 @@ def check_refund_count(draft: Draft, spare: int = 0) -> None:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
 
 
-def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, return_number: int = 0) -> Refund:
-    """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
-    `amount_too_large`.
+def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, **more: Any) -> Refund:
+    """Refund `amount`, or all that is left, from the newest payment that has enough. `more` is for `add_refund`.
+    Raises `Problem`: `order_state`, `amount_too_large`.
 
     This does not limit the number of refunds. A refund that follows from a response of the provider or from a
     cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
@@ -344,17 +345,25 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
         raise _too_large("Nothing is left to refund for these units")
     draft.set(refunds_pending=order.refunds_pending + amount)
     draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
-    return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, return_number=return_number)
+    return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, **more)
 
 
 def add_refund(
-    draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, purpose: Purpose = NO_PURPOSE, **more: Any
+    draft: Draft,
+    event: RefundEvent,
+    attempt: int,
+    amount: int,
+    reason: str,
+    purpose: Purpose = NO_PURPOSE,
+    *,
+    is_asked: bool = False,
+    **more: Any,
 ) -> Refund:
     """Add a refund of a payment to the order. `event` creates it. `amount` is allocated to the lines and shipping in
-    `purpose`, as far as it reaches. `more` are further fields."""
+    `purpose`, as far as it reaches. `is_asked` says that staff have asked for it. `more` are further fields."""
     order = draft.order
     number = order.refunds + 1
-    purpose = purpose.up_to(amount)
+    purpose = allocate(draft, purpose, amount)
     shipping, by_rate = Refunded(draft).split(amount, purpose)
     draft.set(refunds=number)
     count_refunded(draft, attempt, amount)
@@ -372,9 +381,12 @@ def add_refund(
         lines=purpose.lines,
         shipping=shipping,
         by_rate=by_rate,
+        ever_by_others=ever_by_others(draft),
         **more,
     )
-    return draft.put(refund)
+    refund = draft.put(refund, repeats=repeated_by(draft, refund, is_asked=is_asked))
+    lower_withheld(draft)
+    return refund
 
 
 def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
@@ -452,9 +464,10 @@ def attend(draft: Draft, *codes: str) -> None:
     draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
 
 
-def settle_outside(draft: Draft, number: int, note: str) -> Refund:
+def settle_outside(draft: Draft, number: int, note: str, owed: int | None = None) -> Refund:
     """Record that staff paid a refund outside the provider: by transfer, or in cash. The refund has failed, or belongs
-    to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""
+    to a payment that staff marked as paid. `owed` is its part of `still_owed`, if the caller has that already. Raises
+    `Problem`: `not_found`, `order_state`."""
     failed = draft.find(Refund, number)
     if waits_for_staff(draft, failed):
         refund_succeeded(draft, number, "")
@@ -469,32 +482,19 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     if failed.amount > rest:
         left = amount_text(rest, failed.currency)
         raise Problem("order_state", f"Only {left} of the payment are left: a refund or a dispute gave the rest back")
-    refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
-    if _was_repeated(draft, failed) and purpose.amount > refunded.overpaid():
-        raise Problem("order_state", "A later refund has paid for the same goods. If money is missing, refund that")
-    if not refunded.allows(purpose):
-        raise Problem("order_state", "Another refund has given the money for the same goods back")
-    if may_mean_missed_units(draft, failed):
+    if missed_skus(draft, failed):
         detail = "Units of this refund did not arrive: cancel them, which refunds them. Refund other units again"
         raise Problem("order_state", detail)
-    shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left
+    owed = still_owed(draft)[number] if owed is None else owed
+    if owed < failed.amount:
+        advice = f"refund the missing {amount_text(owed, failed.currency)}" if owed else "nothing is owed for this one"
+        raise Problem("order_state", f"A later refund or a dispute counts for the same thing: {advice}")
+    shipping, by_rate = Refunded(draft).split(failed.amount, Purpose.of(failed))  # other refunds change what is left
     count_refunded(draft, payment.attempt, failed.amount)
     settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)
+    lower_withheld(draft)
     settle(draft)
     return settled
-
-
-def _was_repeated(draft: Draft, failed: Refund) -> bool:
-    """Return whether a failed refund is for cancelled or returned units of a sale, and a later refund counts for such
-    units: one at the provider, or one that followed a won dispute."""
-    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        return False
-    if not (failed.return_number or failed.reason in OUR_REASONS or any(line.is_cancelled for line in failed.lines)):
-        return False
-    later = (
-        one for one in draft.refunds.values() if one.number > failed.number and one.state is not RefundState.FAILED
-    )
-    return any(one.origin is not RefundOrigin.SHOP or one.reason == MONEY_CAME_BACK for one in later)
 
 
 def mark_failed(draft: Draft, number: int, note: str) -> Refund:

@@ -20,7 +20,7 @@ from services.contracts.orders import Disputes, HoldReason, RefundOrigin
 from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Payment, Refund
-from services.orders.rules import payment_rules
+from services.orders.rules import failed_refunds, payment_rules
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.payment_rules import MONEY_CAME_BACK
 from services.orders.rules.refund_parts import Refunded, overpaid
@@ -77,7 +77,7 @@ def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
         payment_rules.withdraw(draft, draft.payments[attempt])
         return
     # Goods may have been returned or cancelled while the bank had the money. Then nothing could be refunded for them.
-    excess = payment_rules.refund_due(draft, overpaid_before)
+    excess = min(payment_rules.refund_due(draft, overpaid_before), failed_refunds.most_to_pass_on(draft))
     if excess > 0:
         payment_rules.give_back(draft, excess, MONEY_CAME_BACK, Refunded(draft).unpaid())
 

@@ -16,7 +16,7 @@ are refunded. If the lamp comes back, 70 are refunded.
   a unit of their line is cancelled or returned.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
 
-A refund that has failed counts for nothing. Amounts are in minor units, and include tax.
+A refund that has failed counts for nothing (`failed_refunds.py`). Amounts are in minor units, and include tax.
 """
 
 from __future__ import annotations
@@ -41,6 +41,10 @@ class Purpose(Struct, frozen=True):
     lines: tuple[RefundLine, ...] = ()
     shipping: int = 0
 
+    @classmethod
+    def of(cls, refund: Refund) -> Purpose:
+        return cls(refund.lines, sum(part.gross for part in refund.shipping))
+
     @property
     def amount(self) -> int:
         return sum(line.amount for line in self.lines) + self.shipping
@@ -60,22 +64,28 @@ NO_PURPOSE: Final = Purpose()
 
 
 class Refunded:
-    """The sums of an order's refunds, as they are when this is made."""
+    """The sums of an order's refunds, as they are when this is made. `by_others` is the money of external refunds and
+    disputes."""
 
     def __init__(self, draft: Draft) -> None:
-        self._order = draft.order
-        self._refunds = [one for one in draft.refunds.values() if one.state is not RefundState.FAILED]
+        self._order = order = draft.order
+        self._refunds: list[Refund] = []
         self._amounts: Counter[str] = Counter()
-        self._units: Counter[str] = Counter()
-        for refund in self._refunds:
+        self._named_units = Counter({one.sku: -one.refunded_cancelled for one in order.lines})
+        self._shipping = order.quote.shipping
+        self.by_others = order.captured - order.refunded - order.refundable  # in disputes
+        self.add(*(one for one in draft.refunds.values() if one.state is not RefundState.FAILED))
+
+    def add(self, *refunds: Refund) -> None:
+        """Count these refunds too, whatever their state."""
+        self._refunds += refunds
+        for refund in refunds:
             for line in refund.lines:
                 self._amounts[line.sku] += line.amount
-                self._units[line.sku] += 0 if line.is_cancelled else line.quantity
-        for one in self._order.lines:
-            self._units[one.sku] = max(0, self._units[one.sku] - one.refunded_cancelled)
-        self._shipping = less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
-        self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
-        self._by_others += self._order.captured - self._order.refunded - self._order.refundable  # in disputes
+                self._named_units[line.sku] += 0 if line.is_cancelled else line.quantity
+        self._units = +self._named_units
+        self._shipping = less(self._shipping, (part for one in refunds for part in one.shipping))
+        self.by_others += sum(one.amount for one in refunds if one.origin is not RefundOrigin.SHOP)
 
     @property
     def shipping_left(self) -> int:
@@ -117,7 +127,7 @@ class Refunded:
         order = self._order
         if not line.total:
             return line.open
-        if self._by_others and not order.refundable and self._by_others > self.unpaid().amount:
+        if self.by_others and not order.refundable and self.by_others > self.unpaid().amount:
             return 0
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
         if is_reduced_to_nothing or self._units[line.sku] + line.cancelled >= line.quantity:
@@ -147,12 +157,7 @@ class Refunded:
     def overpaid(self) -> int:
         """Return what the customer has paid for goods that were cancelled or came back, and has not got back."""
         not_captured = max(0, self._order.owed - self._order.captured)
-        return max(0, self.unpaid().amount - self._by_others - not_captured)
-
-    def allows(self, purpose: Purpose) -> bool:
-        """Return whether enough is left of each part that `purpose` names."""
-        left = {line.sku: self.left(line) for line in self._order.lines}
-        return purpose.shipping <= self.shipping_left and all(one.amount <= left[one.sku] for one in purpose.lines)
+        return max(0, self.unpaid().amount - self.by_others - not_captured)
 
     def split(self, amount: int, purpose: Purpose) -> tuple[tuple[Taxed, ...], tuple[Taxed, ...]]:
         """Return `shipping` and `by_rate` of a new refund.
@@ -178,11 +183,11 @@ def overpaid(draft: Draft) -> int:
     return Refunded(draft).overpaid() if is_any_gone else 0
 
 
-def may_mean_missed_units(draft: Draft, failed: Refund) -> bool:
-    """Return whether a failed refund names units that were on their way, did not arrive, and do not count as refunded.
-    Those are shipped again, or their cancellation pays for them."""
+def missed_skus(draft: Draft, failed: Refund) -> list[str]:
+    """Return the SKUs of which a failed refund names units that were on their way, did not arrive, and do not count as
+    refunded. Those are shipped again, or their cancellation pays for them."""
     if failed.return_number:
-        return False
+        return []
     missed = {
         item.sku
         for one in draft.shipments.values()
@@ -192,7 +197,7 @@ def may_mean_missed_units(draft: Draft, failed: Refund) -> bool:
     named = {one.sku for one in failed.lines if one.quantity and not one.is_cancelled}
     paid = Refunded(draft).units_since(0)
     lines = (line for line in draft.order.lines if line.sku in missed & named)
-    return any(line.refunded_open + line.refunded_cancelled <= paid[line.sku] for line in lines)
+    return [line.sku for line in lines if line.refunded_open + line.refunded_cancelled <= paid[line.sku]]
 
 
 def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:

@@ -353,8 +353,8 @@ async def test_a_failed_refund_cannot_be_settled_if_another_one_replaced_it(paid
             return bool((await paid.get(path))["state"] == "failed")
 
         await until(has_failed, PATIENCE_S, "the refund has failed", poll_s=0.02)
-    await paid.did(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "by transfer"})
-    twice = await paid.say(paid.staff, f"{path}/refunds/2/settle-outside", {"note": "by transfer"})
+    await paid.did(paid.staff, f"{path}/refunds/2/settle-outside", {"note": "by transfer"})
+    twice = await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "by transfer"})
     await problem(twice, 409, "order_state")
 
 
