@@ -7,7 +7,7 @@ the first, and stores that. The first is never owed again: if the second fails t
 - A refund that staff ask for also repeats a failed one as far as both name the same line, shipping, or nothing.
   But shipped units repeat only shipped units.
 - A later chargeback or external refund counts for any failed refund, but only while its money is gone.
-- What staff have withheld from the refund of a return is not owed.
+- Money that staff have withheld from the refund of a return is not owed.
 
 Amounts are in minor units. They are counted by *item*: the position of a line in the order, shipping, or nothing.
 """
