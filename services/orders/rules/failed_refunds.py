@@ -5,7 +5,7 @@ the first, and stores that. The first is never owed again: if the second fails t
 
 - A refund of the shop repeats a failed one as far as both pay for the same cancelled or returned units.
 - A refund that staff ask for also repeats a failed one as far as both name the same line, shipping, or nothing.
-  But shipped units repeat only shipped units.
+  But a refund of shipped units does not pay for other units, which were cancelled or returned.
 - A later chargeback or external refund counts for any failed refund, but only while its money is gone.
 - Money that staff have withheld from the refund of a return is not owed.
 
@@ -63,11 +63,9 @@ def ever_by_others(draft: Draft) -> int:
 
 
 def most_to_pass_on(draft: Draft) -> int:
-    """Return the unpaid money for cancelled and returned units. It leaves out what staff have withheld, and what
-    others have paid for failed refunds."""
+    """Return the unpaid money for cancelled and returned units, less what staff have withheld and others have paid."""
     refunded = Refunded(draft)
-    claimed = sum(share.total() for share in _for_gone_units(draft, _debts(draft)).values())
-    return _due(draft, refunded).total() - min(claimed, refunded.by_others)
+    return _due(draft, refunded).total() - refunded.by_others
 
 
 def withhold(draft: Draft, purpose: Purpose, amount: int) -> None:
@@ -107,11 +105,11 @@ def repeated_by(draft: Draft, new: Refund, *, is_asked: bool) -> tuple[tuple[int
         paid[number] = (before[number] - after[number]) & left
         left -= paid[number]
     if is_asked:
-        shipped = _with_shipped_units(draft, new)
+        positions = _positions(draft)
+        shipped = [positions[one.sku] for one in new.lines if one.quantity]
         for number, debt in debts.items():
-            same = (debt - paid[number]) & left
-            for item in shipped[new.number] - shipped[number]:
-                del same[item]
+            others = Counter({item: after[number][item] for item in shipped})
+            same = (debt - paid[number] - others) & left
             paid[number] += same
             left -= same
     return tuple((number, item, amount) for number, items in paid.items() for item, amount in items.items())
@@ -153,16 +151,6 @@ def _items(draft: Draft, purpose: Purpose, amount: int = 0) -> Counter[int]:
     positions = _positions(draft)
     items = {positions[one.sku]: one.amount for one in purpose.lines}
     return +Counter({**items, _SHIPPING: purpose.shipping, _NOTHING: amount - purpose.amount})
-
-
-def _with_shipped_units(draft: Draft, new: Refund) -> dict[int, set[int]]:
-    """Return, by number, the items of which a refund names shipped units, or repeats a refund that does."""
-    positions = _positions(draft)
-    items: dict[int, set[int]] = {}
-    for one in (*draft.refunds.values(), new):
-        named = {positions[line.sku] for line in one.lines if line.quantity and not line.is_cancelled}
-        items[one.number] = named | {item for number, item, _ in one.repeats if item in items[number]}
-    return items
 
 
 def _withheld(draft: Draft) -> Counter[int]:

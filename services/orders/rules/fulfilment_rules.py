@@ -338,9 +338,11 @@ def receive_return(
     for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
         draft.restock(line.sku, quantity)
     _deliver_for(draft, received)
-    overpaid_before = overpaid(draft)
+    # An amount that staff name is all that the shop pays for these units, also if it wins an open dispute later.
+    won = 0 if refund_amount is None else draft.order.disputes.open
+    overpaid_before = overpaid(draft, won)
     _take_out(draft, received, are_returned=True)
-    due = payment_rules.refund_due(draft, overpaid_before)
+    due = payment_rules.refund_due(draft, overpaid_before, won)
     amount = due if refund_amount is None else refund_amount
     refund_number = approved.refund_number
     if amount:

@@ -396,10 +396,13 @@ def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
     draft.set(refunded=draft.order.refunded + amount)
 
 
-def refund_due(draft: Draft, overpaid_before: int) -> int:
+def refund_due(draft: Draft, overpaid_before: int, won: int = 0) -> int:
     """Return the amount to refund for units that were just cancelled or returned, in minor units: their price, less
-    earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change."""
-    return min(overpaid(draft) - overpaid_before, draft.order.refundable)
+    earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change, with
+    the same `won`."""
+    order = draft.order
+    left = max(0, order.captured - order.refunded - order.disputes.taken + won)
+    return min(overpaid(draft, won) - overpaid_before, left)
 
 
 def withdraw(draft: Draft, payment: Payment) -> None:

@@ -154,10 +154,11 @@ class Refunded:
         is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)
         return Purpose(tuple(one for one in lines.values() if one.amount), self.shipping_left if is_all_gone else 0)
 
-    def overpaid(self) -> int:
-        """Return what the customer has paid for goods that were cancelled or came back, and has not got back."""
+    def overpaid(self, won: int = 0) -> int:
+        """Return what the customer has paid for goods that were cancelled or came back, and has not got back. `won` is
+        money in open disputes that counts as if the shop had won it."""
         not_captured = max(0, self._order.owed - self._order.captured)
-        return max(0, self.unpaid().amount - self.by_others - not_captured)
+        return max(0, self.unpaid().amount - self.by_others + won - not_captured)
 
     def split(self, amount: int, purpose: Purpose) -> tuple[tuple[Taxed, ...], tuple[Taxed, ...]]:
         """Return `shipping` and `by_rate` of a new refund.
@@ -177,10 +178,10 @@ class Refunded:
         return shipping, taken_from(left, amount, named if order.captured >= order.owed else ())
 
 
-def overpaid(draft: Draft) -> int:
+def overpaid(draft: Draft, won: int = 0) -> int:
     """Return `Refunded.overpaid`. The usual order has no unit that is gone, and needs no sums."""
     is_any_gone = any(line.cancelled or line.returned for line in draft.order.lines)
-    return Refunded(draft).overpaid() if is_any_gone else 0
+    return Refunded(draft).overpaid(won) if is_any_gone else 0
 
 
 def missed_skus(draft: Draft, failed: Refund) -> list[str]:

@@ -114,6 +114,37 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         assert (await audit(store)).violations == []
 
 
+async def test_a_failed_refund_is_not_paid_twice_if_a_restore_has_lost_its_repetition(
+    tmp_path: Path, cheap_hashes: None
+) -> None:
+    goodwill = {"amount": 300, "reason": "late"}
+
+    async def refund_becomes(number: int, state: str) -> None:
+        async def is_so() -> bool:
+            return (number, state) in [(one["number"], one["state"]) for one in await paid.get(refunds, paid.staff)]
+
+        await until(is_so, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
+
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        order = await sold(paid, paid.buyer)
+        refunds = f"/v1/orders/{order['id']}/refunds"
+        await paid.did(paid.staff, refunds, goodwill)
+        await refund_becomes(1, "succeeded")
+        await paid.fail_refund()
+        await refund_becomes(1, "failed")
+        await paid.stop_workers()
+        await store.backup(tmp_path / "backup")
+        paid.start_workers(1)
+        await paid.did(paid.staff, refunds, goodwill)
+        await refund_becomes(2, "succeeded")
+
+    async with shop_from(tmp_path / "backup") as paid:
+        await refund_becomes(2, "succeeded")
+        await problem(await paid.say(paid.staff, f"{refunds}/1/settle-outside", {"note": "sent"}), 409, "order_state")
+        assert (await paid.charges())[0].refunded == 300
+
+
 async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(paid: PaidShop) -> None:
     async def at_provider(path: str, key: str, **body: object) -> Any:
         headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": key}

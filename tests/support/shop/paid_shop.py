@@ -243,5 +243,16 @@ class PaidShop:
         page = await self.get(f"/v1/orders/{order['id']}/events?limit=100")
         return [event["type"] for event in reversed(page["data"])]
 
+    async def fail_refund(self) -> None:
+        """Wait until the provider has its first refund, and let that refund fail."""
+
+        async def is_there() -> bool:
+            return bool(await self.books.refunds())
+
+        await until(is_there, PATIENCE_S, "a refund at the provider", poll_s=0.02)
+        url = self.psp.make_url(f"/control/refunds/{(await self.books.refunds())[0].id}/fail")
+        async with self.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+            assert response.ok, await response.text()
+
     async def charges(self) -> list[Any]:
         return [entry.charge for entry in await self.books.charges()]

@@ -33,6 +33,8 @@ STEPS: dict[str, Callable[[OrderRules], None]] = {
     "cancel pot": lambda rules: rules.cancel_line("pot", 1),
     "cancel both": lambda rules: rules.apply(lambda draft: cancellation_rules.cancel_lines(draft, BOTH, "gone", ())),
     "return": return_a_cup,
+    "return for 0": lambda rules: return_a_cup(rules, 0),
+    "return for 1": lambda rules: return_a_cup(rules, 1),
     "return for 2": lambda rules: return_a_cup(rules, 2),
     "all": lambda rules: rules.refund(None),
     "dashboard": lambda rules: rules.money_moves_without_us(1, "refund"),
@@ -83,10 +85,17 @@ def owed_rest(rules: OrderRules) -> int:
         ("unit, fail, unit", 3, 0),
         ("unit, fail, return", 3, 0),
         ("return, fail, unit", 3, 0),
+        ("price, fail, unit", 3, 0),
+        ("scratch, fail, unit", 3, 0),
         ("unit, fail, price, fail, unit", 3, 0),
         ("dispute, cancel, cancel, fail, win, dashboard", 4, 2),
         ("all, fail, dashboard", 1, 34),
         ("return for 2, dispute, win", 2, 0),
+        ("dispute, return for 2, win", 2, 0),
+        ("dispute, return for 0, win", 0, 0),
+        ("dispute, return, win", 3, 0),
+        ("dashboard, return for 1, dispute, win", 2, 0),
+        ("dashboard, dispute, return for 1, win", 2, 0),
         ("return for 2, fail, dispute, win", 2, 0),
         ("return for 2, fail, dashboard, dashboard", 2, 0),
         ("return for 2, scratch, dispute, cancel, win", 6, 0),
@@ -100,6 +109,7 @@ def owed_rest(rules: OrderRules) -> int:
         ("cancel, fail, cancel both", 10, 0),
         ("dispute, cancel pot, cancel, fail, win", 7, 0),
         ("cancel, fail, unit", 6, 0),
+        ("cancel, fail, price, fail, unit", 6, 0),
         ("unit, fail, cancel", 6, 0),
         ("scratch, fail, cancel pot", 5, 0),
         ("cancel pot, fail, price", 7, 0),
@@ -113,9 +123,10 @@ def test_a_failed_refund_is_paid_once(steps: str, refunded: int, rest: int) -> N
 
 
 def test_the_customer_gets_the_price_of_the_units_that_are_gone_whatever_fails() -> None:
-    names = ["cancel", "cancel pot", "return", "dispute", "win", "fail", "fail", "settle"]
+    names = ["cancel", "cancel pot", "return", "return for 2", "dispute", "win", "fail", "fail", "settle"]
     for seed in range(length(short=20, long=500)):
         steps = [*random.Random(seed).choices(names, k=12), "win"]
         with after(steps) as rules:
             price = sum(line.unit_price * (line.cancelled + line.returned) for line in rules.order.lines)
-            assert rules.order.refunded + owed_rest(rules) == price, steps
+            withheld = [step for step in steps if step.startswith("return")][:3].count("return for 2")
+            assert rules.order.refunded + owed_rest(rules) == price - withheld, steps

@@ -106,6 +106,20 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     assert "The search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
 
 
+async def test_the_pages_show_the_rest_of_a_failed_refund(pages: Pages) -> None:
+    customer, staff = await (await pages.customer("ada@example.com")).buy({"cup": 1}), await pages.staff()
+    await customer.waits_for("Paid €12.50", "#sums")
+    await staff.open(f"/staff{customer.url.path}")
+    await staff.submit("refund", {"amount": "5", "reason": "late"})
+    await staff.waits_for("Refunded €5.00", "#sums")
+    await pages.paid.fail_refund()
+    await staff.waits_for("A refund of €5.00 has failed", "#waits")
+    await staff.submit("refund", {"amount": "2", "reason": "late"})
+    for visitor in (staff, customer):
+        await visitor.waits_for("The shop still has to refund €3.00")
+    assert "settle-1" not in staff.forms()
+
+
 async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
