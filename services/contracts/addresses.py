@@ -175,7 +175,9 @@ def _phone(text: str, country: str, pointer: str) -> str:
         number = phonenumbers.parse(text, country)
     except phonenumbers.NumberParseException:
         number = None
-    if number is None or not phonenumbers.is_possible_number(number):
+    # The strict check may refuse a new range of numbers, so it is used only where a parcel depends on the phone.
+    is_usable = phonenumbers.is_valid_number if country in DELIVERED_BY_PHONE else phonenumbers.is_possible_number
+    if number is None or not is_usable(number):
         detail = f"This is not a phone number of {country}. For another country, begin with + and the country code"
         raise field_problem(pointer, "invalid_phone", detail)
     reason = phonenumbers.is_possible_number_with_reason(number)
@@ -190,9 +192,9 @@ def address_lines(address: PostalAddress, country: str, *, is_latin: bool) -> li
     layout = _layout(address.country, is_latin=is_latin)
     street = f"{address.line1}\n{address.line2}"
     parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
-    parts["%D"] = address.district
     if address.region.startswith(_MUNICIPALITIES) and address.city[:2] == address.region[:2]:
         parts["%S"], parts["%C"] = "", max(address.city, address.region, key=len)
+    parts["%D"] = "" if address.district in (address.city, parts["%C"]) else address.district
     # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
     rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
     rows += [code for code in parts if code not in layout]

@@ -114,9 +114,15 @@ def _personal(visit: Visit, *call: str) -> Markup:
 
 
 def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
-    part: Markup = _templates(visit.reader.language, visit.site.overlay).render(
-        "personal.html", lambda jinja: getattr(jinja.get_template("personal.html").module, name)(visit, *arguments)
-    )
+    templates = _templates(visit.reader.language, visit.site.overlay)
+    try:
+        part: Markup = templates.render(
+            "personal.html", lambda jinja: getattr(jinja.get_template("personal.html").module, name)(visit, *arguments)
+        )
+    except (AttributeError, TypeError):
+        if not templates.sources:
+            raise
+        return Markup()  # the overlay's part has failed, which `render` has logged, and we have no such part
     return part
 
 

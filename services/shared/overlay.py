@@ -150,11 +150,16 @@ class OverlaidTemplates:
             for file in filter(None, meta.find_referenced_templates(tree)):
                 if file == name or file not in files:
                     self._add(name, f"it cannot use the template '{file}'. Ours are named like 'original/{name}'")
+            if name in ours and parsed(name)[0].find(nodes.Extends) and not _is_whole(tree, self.sources[name]):
+                self._add(name, f"it is only a part of a page. Begin it with {{% extends 'original/{name}' %}}")
+                del self.sources[name]  # it would not fail, so `render` would show it
             others = [*models, *(one for one in trees.values() if one is not tree)]
             blocks = {block.name for one in others for block in one.find_all(nodes.Block)}
             for node in tree.body if tree.find(nodes.Extends) else ():
                 if isinstance(node, nodes.Block) and node.name not in blocks:
                     self._add(name, f"there is no block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
+                elif isinstance(node, nodes.Macro) and name in ours and node.name in _declared(parsed(name)[0]):
+                    self._add(name, f"`extends` cannot replace the macro '{node.name}'. Copy our file, and change that")
                 elif isinstance(node, nodes.Output) and any(x.data.strip() for x in node.find_all(nodes.TemplateData)):
                     self._add(name, f"line {node.lineno}: this text is outside the page. Put it into a block")
 
@@ -172,6 +177,11 @@ class OverlaidTemplates:
 
     def _add(self, name: str, mistake: str) -> None:
         self._overlay.mistakes.append(f"{self._part}/{name}: {mistake}")
+
+
+def _is_whole(tree: nodes.Template, source: str) -> bool:
+    """Return whether a template has the frame of a page, or may get it from another template."""
+    return "<html" in source.lower() or any(tree.find_all((nodes.Extends, nodes.Include)))
 
 
 def _declared(tree: nodes.Template) -> Iterator[str]:

@@ -55,7 +55,8 @@ def _search(slug: str) -> Moved:
 
 
 _SLUG: Final = f"{{slug:[^/]{{1,{TEXT_CHARS_MAX}}}}}"
-_LANGUAGE: Final = "{language:(?:[a-z]{2}(?:-[A-Za-z]{2,4})?/)?}"  # such as de/, en-gb/ or zh-hans/
+# WordPress may put index.php/ first. A language is such as de/, en-gb/, es-419/ or zh-hans/.
+_PREFIX: Final = "{prefix:(?:index[.]php/)?(?:[a-z]{2}(?:-[A-Za-z0-9]{2,4})?/)?}"
 _PARENTS: Final = "{parents:(?:[^/]+/)*?}"
 _END: Final = "{end:(?:/page/[0-9]+)?/?}"
 # The first one that fits is taken. WooCommerce translates its paths: these are the English and the German ones.
@@ -66,4 +67,4 @@ _PATHS: Final = {
     f"{{base:product|produkt|shop}}/{_PARENTS}{_SLUG}": to_product,
     f"{{base:product-category|produkt-kategorie}}/{_PARENTS}{_SLUG}": to_category,
 }
-PAGES: Final = [Page(f"/{_LANGUAGE}{path}{_END}", show, shared=()) for path, show in _PATHS.items()]
+PAGES: Final = [Page(f"/{_PREFIX}{path}{_END}", show, shared=()) for path, show in _PATHS.items()]

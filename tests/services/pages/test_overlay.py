@@ -14,7 +14,7 @@ from yarl import URL
 import kvstore
 from services.admin.check_overlay import check_folder
 from services.orders.emails.template_values import EXAMPLES
-from services.pages.rendering import TEMPLATES
+from services.pages.rendering import TEMPLATES, check_templates
 from services.pages.visitor.localization import Reader
 from services.shared.emails.options import open_email
 from services.shared.emails.writing import Templates
@@ -109,6 +109,8 @@ def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
         (HOME, "{% if category %}{{ 1|nice }}{% endif %}", "no filter or test 'nice'"),
         (HOME, '{{ _("20% off") }}', "%%"),
         (HOME, EXTENDS + "<h1>Welcome</h1>", "into a block"),
+        (HOME, "{% block welcome %}Hello{% endblock %}", "only a part of a page"),
+        ("templates/parts.html", '{% extends "original/parts.html" %}{% macro time() %}{% endmacro %}', "macro 'time'"),
         ("templates/shop/product.html", "{{ product.nmae }}", "no attribute 'nmae'"),
         ("templates/home.html", "", "replaces no template"),
         ("styles.css", "", "no such file"),
@@ -173,6 +175,28 @@ async def test_customers_get_ours_in_place_of_a_mistake(
             assert "Panier" in await get(pages, path, status)
         assert templates.write("1", "order-paid", "", "fr", EXAMPLES["order-paid"]).subject == "Order 1234 is paid"
     assert {"shop/products.html", "personal.html", "order-paid.txt"} <= {line.get("template") for line in logs}
+
+
+@pytest.mark.parametrize("call", ['"acount"', '"account", "too much"', '"hello"'])
+async def test_a_personal_part_that_fails_is_left_out(pages: Pages, tmp_path: Path, call: str) -> None:
+    hello = "{% macro hello(visit) %}{% if visit.user %}{{ visit.user.nothing }}{% endif %}{% endmacro %}"
+    footer = "{% block footer %}{{ personal(visit, " + call + ") }}{% endblock %}"
+    files = {
+        "templates/personal.html": (TEMPLATES / "personal.html").read_text() + hello,
+        "templates/base.html": '{% extends "original/base.html" %}' + footer,
+    }
+    await pages.serve(overlay=Overlay(write(tmp_path / "overlay", files)), has_cache=True)
+    customer = await (await pages.customer()).open("/")  # a page with a notice is not shared
+    with capture_logs() as logs:
+        await customer.open("/")
+    assert (customer.status, "Sign out" in customer.html) == (200, True)
+    assert "bad_overlay" in {line.get("code") for line in logs}
+
+
+async def test_customers_get_ours_in_place_of_an_empty_page(pages: Pages, tmp_path: Path) -> None:
+    check_templates(overlay := Overlay(write(tmp_path / "overlay", {HOME: ""})))
+    await pages.serve(overlay=overlay)
+    assert "All products" in await get(pages, "/")
 
 
 def test_the_back_office_mixes_no_languages() -> None:

@@ -244,13 +244,14 @@ class PaidShop:
         return [event["type"] for event in reversed(page["data"])]
 
     async def fail_refund(self) -> None:
-        """Wait until the provider has its first refund, and let that refund fail."""
+        """Wait until the provider has a refund, and let it fail. It must be the only one."""
 
         async def is_there() -> bool:
             return bool(await self.books.refunds())
 
         await until(is_there, PATIENCE_S, "a refund at the provider", poll_s=0.02)
-        url = self.psp.make_url(f"/control/refunds/{(await self.books.refunds())[0].id}/fail")
+        (sent,) = await self.books.refunds()
+        url = self.psp.make_url(f"/control/refunds/{sent.id}/fail")
         async with self.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
             assert response.ok, await response.text()
 

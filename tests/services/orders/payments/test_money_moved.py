@@ -79,10 +79,7 @@ async def test_a_refund_that_fails_after_it_succeeded_is_owed_again(
     await paid.becomes(order, state="cancelled")
     if not is_told:
         monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
-    (sent,) = await paid.books.refunds("")
-    url = paid.psp.make_url(f"/control/refunds/{sent.id}/fail")
-    async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
-        assert response.status == 200
+    await paid.fail_refund()
     if not is_told:  # the same job as in a round of reconciliation
         await paid.did(paid.buyer, f"{path}/payments/1/complete")
     await _needs_attention(paid, order, "refund_failed")

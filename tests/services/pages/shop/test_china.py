@@ -34,8 +34,9 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
         await customer.submit("add", {"country": "CN", "then": "update"})
         assert customer.text("[name=region]").startswith("安徽省 澳门 北京市 重庆市")
         assert {one["name"] for one in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
-        await customer.submit("add", {**BEIJING, "district": "朝阳区"}, 422)
-        assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["phone"]
+        for phone in ("", "1380013", "21234567"):  # the last one is of Hong Kong, and needs +852
+            await customer.submit("add", {**BEIJING, "district": "朝阳区", "phone": phone}, 422)
+            assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["phone"]
         printed = "北京市朝阳区 建国路1号 收件人 中国"
         assert (await customer.submit("add", PHONE)).text("address") == f"{printed} +86 138 0013 8000"
 
@@ -82,3 +83,12 @@ async def test_the_checkout_asks_for_the_phone_of_an_old_address(pages: Pages, m
 )
 def test_only_a_city_that_is_its_own_province_is_printed_once(region: str, city: str, printed: str) -> None:
     assert address_lines(PostalAddress("", "", "", "", city, region, "CN", ""), "", is_latin=False) == [printed]
+
+
+@pytest.mark.parametrize(
+    ("region", "city", "district", "printed"),
+    [("北京市", "北京", "北京市", "北京市"), ("广东省", "东莞市", "东莞市", "广东省东莞市")],
+)
+def test_a_district_that_repeats_its_city_is_left_out(region: str, city: str, district: str, printed: str) -> None:
+    address = PostalAddress("", "", "", "", city, region, "CN", "", district=district)
+    assert address_lines(address, "", is_latin=False) == [printed]

@@ -130,6 +130,8 @@ async def test_the_addresses_of_shopify_and_woocommerce_lead_to_ours(pages: Page
         "/products/a-cup?variant=1": "200",
         "/products/a-cup/": "301 /products/a-cup",
         "/en-gb/collections/all/products/a-cup": "301 /products/a-cup",
+        "/es-419/products/a-cup": "301 /products/a-cup",
+        "/index.php/product/a-cup/": "301 /products/a-cup",
         "/collections/茶具/red": category["茶具"],
         "/collections/all": "301 /",
         "/collections/all/red": "301 /",
