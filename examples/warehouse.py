@@ -19,13 +19,22 @@ from urllib.request import Request, urlopen
 
 
 def call(path: str, body: object = None, version: str = "", **query: str | None) -> Any:
-    """Send a GET, or a POST if there is a body. Return the response. Raises `HTTPError`."""
+    """Send a GET, or a POST if there is a body. Return the response. Retry while the shop is unavailable, or limits
+    our requests. Raises `HTTPError` if a retry would not help."""
     url = f"{sys.argv[1].rstrip('/')}{path}?{urlencode({name: value for name, value in query.items() if value})}"
-    headers = {"Authorization": f"Bearer {os.environ['API_KEY']}"}
+    headers = {"Authorization": f"Bearer {os.environ['API_KEY'].strip()}"}
     if body:  # If-Match refuses the request if the order was held, changed or shipped since we read it
         headers |= {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex, "If-Match": version}
-    with urlopen(Request(url, json.dumps(body).encode() if body else None, headers), timeout=30) as response:  # noqa: S310
-        return json.load(response)
+    request = Request(url, json.dumps(body).encode() if body else None, headers)  # noqa: S310
+    while True:
+        try:
+            with urlopen(request, timeout=30) as response:  # noqa: S310
+                return json.load(response)
+        except (OSError, HTTPException) as error:
+            if isinstance(error, HTTPError) and error.code < 429:
+                raise
+            print(f"trying again: {error}", file=sys.stderr)
+            time.sleep(5)
 
 
 def ship(order_id: int, version: str) -> None:
@@ -49,19 +58,16 @@ def ship_all() -> None:
             ship(listed["order"]["id"], listed["version"])
 
 
-if len(sys.argv) != 2 or not os.environ.get("API_KEY"):
+if len(sys.argv) != 2 or not sys.argv[1].startswith(("http://", "https://")) or not os.environ.get("API_KEY"):
     sys.exit(__doc__)
 cursor, due_s = None, 0.0
-while True:
-    try:
+try:
+    while True:
         events = call("/v1/events", type="order.confirmed,order.attended", starting_after=cursor)
-        if (events["data"] and not events["has_more"]) or time.monotonic() > due_s:
+        cursor, due_s = events["next_cursor"], 0.0 if events["data"] else due_s
+        if not events["has_more"] and time.monotonic() > due_s:
             ship_all()
             due_s = time.monotonic() + 60  # for the rare other reasons, such as a lost parcel
-        cursor = events["next_cursor"]
         time.sleep(0 if events["has_more"] else 1)
-    except (OSError, HTTPException) as error:
-        if isinstance(error, HTTPError) and error.code < 429:  # a retry would not help, as with a revoked key
-            sys.exit(error.read().decode())
-        print(f"trying again: {error}", file=sys.stderr)
-        time.sleep(5)
+except HTTPError as refusal:  # such as for a revoked key
+    sys.exit(refusal.read().decode())
