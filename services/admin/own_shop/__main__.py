@@ -30,6 +30,7 @@ from services.admin.own_shop.folder import (
     locked,
     read_settings,
     refuse_installed,
+    refuse_lost_store,
     set_aside,
 )
 from services.admin.rights import SHOP_BACKUP
@@ -58,6 +59,7 @@ _OF_TRIAL: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1
 def main(email: str, directory: Path, port: int, store_port: int) -> None:
     """Run a shop of your own until Ctrl-C. It is empty at the first start."""
     refuse_installed(directory)
+    refuse_lost_store(directory)
     if (directory / TRIAL).exists() and ON_SERVER.exists():
         sys.exit("This server's proxy would show the trial to your customers. Rehearse on another machine.")
     if (directory / FIRST_ADMIN).exists():
@@ -98,7 +100,11 @@ def load_settings() -> dict[str, str]:
     sys.path.insert(0, os.getcwd())  # a provider is loaded as the services load it: from here, with the settings
     os.environ.update(read_settings(SETTINGS) | (_OF_TRIAL if TRIAL.exists() else {}))
     make_private_directory(Path("overlay"))
-    check_folder(Path(os.environ.setdefault("SHOP_OVERLAY", "overlay")))
+    if os.environ.setdefault("SHOP_OVERLAY", "overlay") != "overlay":
+        raise kvstore.StartupError("the backups have only the folder overlay: use that one, and remove SHOP_OVERLAY")
+    if (backups := os.environ.get("BACKUP_DIRECTORY")) and Path(backups).resolve().is_relative_to(Path.cwd()):
+        raise kvstore.StartupError("the backups would be lost with the shop's folder: set BACKUP_DIRECTORY outside it")
+    check_folder(Path("overlay"))
     shop_zone()  # it refuses a wrong name
     variables = dict(os.environ)
     for origin in variables.get("CORS_ORIGINS", "").split():

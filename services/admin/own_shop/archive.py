@@ -63,7 +63,10 @@ class Keys:
             raise kvstore.StartupError(f"the shop's files have over {_BYTES_MAX >> 20} MiB: make the overlay smaller")
         with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
             for path in files:
-                archive.writestr(str(path.relative_to(folder)), path.read_bytes())
+                try:
+                    archive.writestr(str(path.relative_to(folder)), path.read_bytes())
+                except UnicodeEncodeError:
+                    raise kvstore.StartupError(f"the name {bytes(path)!r} is not UTF-8: rename that file") from None
         return bytes(pyrage.encrypt(packed.getvalue(), [self._of_files.to_public()]))
 
     def unpack(self, path: Path) -> dict[str, bytes]:

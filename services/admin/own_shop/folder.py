@@ -103,6 +103,19 @@ def refuse_installed(folder: Path) -> None:
         sys.exit(f"{folder} is installed on this server. Use `sudo deploy/server.sh install`, or its `restore`.")
 
 
+def refuse_lost_store(folder: Path) -> None:
+    """End the process if the folder has had a store, and has lost it. The backups of a new, empty store would take the
+    place of the real ones."""
+    was_used = (folder / FIRST_ADMIN).exists()
+    # A first start makes the access keys before the keys of the backups.
+    has_old_keys = (folder / KEYS).exists() and not (folder / FIRST.directory / "access").exists()
+    if (was_used or has_old_keys) and not any((folder / FIRST.directory).glob("n1/*")):
+        sys.exit(
+            f"The shop's data are missing in {folder / FIRST.directory}. Mount their disk, or restore the shop:"
+            f" see docs/shop/start.md. To begin a new shop, first move {folder} away."
+        )
+
+
 def locked(folder: Path) -> BinaryIO:
     """Keep other starts and restores out, until the result is closed. Raises OSError and `kvstore.StartupError`."""
     file = open(f"{folder}.lock", "ab", opener=private)  # noqa: SIM115  # not inside: a restore renames the folder

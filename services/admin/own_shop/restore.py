@@ -52,9 +52,7 @@ from services.shared.private_files import SECRETS, make_private_directory, repla
 _CLOCKS_DIFFER_S = 60  # as for `kvstore restore`
 _WATCH_S = 3.0  # the follower of a running shop replaces its manifest about once a second
 # A trial keeps only these settings, because any other may be a credential.
-_TRIAL_SETTINGS = (
-    r"SHOP_(LANGUAGE|TIME_ZONE|OVERLAY)|BANK_TRANSFER_INSTRUCTIONS|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
-)
+_TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
 
 
 @click.command(cls=Command)
@@ -73,6 +71,8 @@ def main(
     if directory != ON_SERVER:  # only `server.py` names it, and has stopped the units
         refuse_installed(directory)
     keys, source, folder = Keys(keys_file), source.resolve(), directory.resolve()
+    if source.is_relative_to(folder):
+        raise kvstore.StartupError(f"a restore replaces {directory}: first move the backups out of it")
     if source.match(f"{keys.shop}/*/store/*.base"):  # this needs no manifest
         state, source = [str(source)], source.parents[3]
         archives = sorted(source.glob(f"{keys.shop}/*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
@@ -98,9 +98,16 @@ def main(
             for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
                 make_private_directory((draft / name).parent)
                 replace_file(draft / name, content)
+            try:
+                settings = read_settings(draft / SETTINGS)
+            except kvstore.StartupError:  # an edit is saved before any start has checked it
+                click.echo(f"warning: the saved {SETTINGS} has a mistake. Correct it before the next start", err=True)
+                with open(draft / SETTINGS, "ab") as file:  # the last line wins, once the owner has corrected it
+                    file.write(os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n"))
+                settings = {"BACKUP_DIRECTORY": str(source)}
             if trial:
-                _make_trial(draft)
-            elif source != folder / (read_settings(draft / SETTINGS).get("BACKUP_DIRECTORY") or local_backups(folder)):
+                _make_trial(draft, settings)
+            elif source != folder / (settings.get("BACKUP_DIRECTORY") or local_backups(folder)):
                 set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
             moment = _restore_store(state, draft, store_port)
             if folder.exists():
@@ -146,10 +153,10 @@ def _refuse_running(backups: Path) -> None:
         raise kvstore.StartupError(f"{why}: stop it, or rehearse with `make shop RESTORE=… TRIAL=1`")
 
 
-def _make_trial(folder: Path) -> None:
+def _make_trial(folder: Path, settings: dict[str, str]) -> None:
     """Mark a restored folder as a trial, and remove its credentials, except those that decrypt its records."""
     replace_file(folder / TRIAL, b"")
-    kept = [pair for pair in read_settings(folder / SETTINGS).items() if re.fullmatch(_TRIAL_SETTINGS, pair[0])]
+    kept = [pair for pair in settings.items() if re.fullmatch(_TRIAL_SETTINGS, pair[0])]
     replace_file(folder / SETTINGS, "".join(f"{name}={shlex.quote(value)}\n" for name, value in kept).encode())
     for path in {*(folder / SECRETS).glob("*")} - {folder / name for name in MASTER_KEYS}:
         path.unlink()

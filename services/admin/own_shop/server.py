@@ -36,6 +36,7 @@ from services.admin.own_shop.folder import (
     local_backups,
     locked,
     read_settings,
+    refuse_lost_store,
     set_setting,
 )
 from services.admin.own_shop.welcome import welcome
@@ -57,6 +58,7 @@ from services.shared.private_files import (
 
 _STORE: Final = LocalStore(ON_SERVER / FIRST.directory, "127.0.0.1:7421")
 _SYSTEMD: Final = Path("/etc/systemd/system")
+_STATE: Final = Path("/var/lib")
 _PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and of the owner's modules, which all services may read
 _SERVICES: Final = ("users", "orders", "worker", "pages")
 _UNITS: Final = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvstore-backup")
@@ -71,6 +73,10 @@ _READERS: Final = {
     ("",): ("orders", "worker"),
 }
 _HOST: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
+_NOT_USABLE: Final = (
+    "the backups cannot go to {}. Type `install --backups` with a full path like /mnt/disk, outside /etc, /home, /root,"
+    " /tmp, /var/lib and /var/log"
+)
 _BACKUP_WITHIN_S: Final = 120.0  # then the store calls a backup late
 
 _my_shop = click.option("--my-shop", envvar="MY_SHOP", type=Path, required=True, hidden=True)
@@ -92,6 +98,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
             raise kvstore.StartupError(f"{ON_SERVER} is missing: mount its disk, or restore the shop")
     if (folder / TRIAL).exists():
         raise kvstore.StartupError(f"{folder} is a trial, and cannot be installed: delete it, and use `restore`")
+    refuse_lost_store(folder)
     email = "" if (folder / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
     if email and email_or_none(email) is None:
         raise click.UsageError("--email must be like you@example.com")
@@ -129,8 +136,12 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
             _run("systemctl", "start", *_UNITS)
         raise
     for state in ("shop/*", "kvstore-backup"):  # the restored cluster need not descend from the one that they know
-        for known in Path("/var/lib").glob(f"{state}/data/*-cluster-id"):
+        for known in _STATE.glob(f"{state}/data/*-cluster-id"):
             known.unlink()
+    backups = read_settings(ON_SERVER / SETTINGS).get("BACKUP_DIRECTORY")
+    if backups and not _is_usable(backups):  # such as a copy in /home. That must not keep the shop closed
+        click.echo(f"Warning: new backups stay on the shop's own disk, because {_NOT_USABLE.format(backups)}.")
+        set_setting(ON_SERVER / SETTINGS, "BACKUP_DIRECTORY", "")
     context.invoke(install, my_shop=my_shop)
 
 
@@ -174,12 +185,15 @@ def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dic
         backups = settings["BACKUP_DIRECTORY"]  # if this disk is missing, the shop opens all the same
     elif backups and not os.path.isdir(backups):
         raise click.UsageError(f"there is no directory {backups}: mount its disk, or make it")
-    # The hardened unit cannot see these directories, and its file cannot name these characters.
-    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+').fullmatch
-    if backups and not (usable(backups) and usable(os.path.realpath(backups))):
-        where = "a full path like /mnt/disk, outside /etc, /home, /root, /tmp, /var/lib and /var/log"
-        raise click.UsageError(f"the backups cannot go to {backups}. Type `install --backups` with {where}")
+    if backups and not _is_usable(backups):
+        raise click.UsageError(_NOT_USABLE.format(backups))
     return {"SHOP_URL": f"https://{host}", "BACKUP_DIRECTORY": backups}
+
+
+def _is_usable(backups: str) -> bool:
+    """Return whether the hardened unit can see a directory, and its file can name it."""
+    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+').fullmatch
+    return bool(usable(backups) and usable(os.path.realpath(backups)))
 
 
 def move(link: Path, target: Path) -> None:
@@ -273,7 +287,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
     replace_file(_SYSTEMD / "kvstore-backup.service.d/directory.conf", writable.encode())
 
     _remove(_PUBLIC)
-    copy_directory(Path(settings.get("SHOP_OVERLAY") or "overlay"), _PUBLIC / "overlay", ".*")
+    copy_directory(Path("overlay"), _PUBLIC / "overlay", ".*")
     for module in Path().glob("*.py"):
         shutil.copy(module, _PUBLIC)
     _run("chmod", "-R", "u=rwX,go=rX", _PUBLIC, *(_SYSTEMD / one.name for one in ours))

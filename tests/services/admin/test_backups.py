@@ -20,7 +20,7 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.backup.directory import Base, DirectoryWriter
 from services.admin.own_shop import backup, restore, server
-from services.admin.own_shop.__main__ import _processes, load_settings
+from services.admin.own_shop.__main__ import _processes, load_settings, main
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
@@ -223,6 +223,64 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     machine.restore("--directory", str(trial))
     assert (trial / ERASURES).read_text() == "first\n"
     assert not (trial / TRIAL).exists()
+
+
+async def test_a_mistake_in_the_saved_settings_stops_no_restore(machine: Machine) -> None:
+    machine.write("settings.env", "MAIL_URL=hush\nBANK_TRANSFER_INSTRUCTIONS='Ada's Lamps'")
+    async with machine.run():
+        await machine.saved()
+    machine.restore("--trial", "--directory", str(trial := machine.path / "trial"))
+    assert read_settings(trial / SETTINGS) == {}
+    assert "has a mistake" in machine.restore()
+    machine.write("settings.env", (machine.folder / SETTINGS).read_text().replace("Ada's", "Ada"))
+    assert read_settings(machine.folder / SETTINGS)["BACKUP_DIRECTORY"] == str(machine.disk)
+
+
+def test_a_file_name_that_is_not_utf_8_is_named(machine: Machine) -> None:
+    machine.write("overlay/static/gr\udcfcn.png", "from an old zip file")
+    assert "gr\\xfcn.png' is not UTF-8" in machine.backup.save_files(machine.backup.generation("cluster"))
+
+
+@pytest.mark.parametrize("left", [(), ("data/admin", "data/access/admin")])
+def test_no_new_shop_begins_in_place_of_a_lost_store(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, left: tuple[str, ...]
+) -> None:
+    shutil.rmtree(machine.folder / "data")
+    for name in left:
+        machine.write(name, "")
+    monkeypatch.setattr(server, "ON_SERVER", machine.folder)
+    for command, option in ((main, "--directory"), (server.install, "--my-shop")):
+        result = CliRunner().invoke(command, [option, str(machine.folder), "--email", "not an address"])
+        assert "or restore the shop" in result.output
+
+
+@pytest.mark.parametrize("name", ["SHOP_OVERLAY", "BACKUP_DIRECTORY"])
+def test_a_setting_that_makes_the_backups_useless_is_refused(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    machine.write("settings.env", f"{name}=inside")
+    monkeypatch.chdir(machine.folder)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    with patch.dict(os.environ), pytest.raises(kvstore.StartupError, match=name):
+        load_settings()
+
+
+def test_a_restore_does_not_move_its_own_backups_away(machine: Machine) -> None:
+    assert "move the backups out" in machine.restore("--from", str(machine.folder / "backups"), code=1)
+
+
+def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.write("settings.env", "BACKUP_DIRECTORY=/home/ada/copy\nSHOP_URL=https://lamps.example")
+    monkeypatch.setattr(server, "ON_SERVER", machine.folder)
+    monkeypatch.setattr(server, "_STATE", machine.path / "lib")
+    monkeypatch.setattr(server, "_run", Mock())
+    monkeypatch.setattr(restore.main, "callback", Mock())
+    monkeypatch.setattr(server.install, "callback", Mock())
+    result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
+    assert "stay on the shop's own disk" in result.output
+    assert server._ask(read_settings(machine.folder / SETTINGS), None, None)["BACKUP_DIRECTORY"] == ""
 
 
 async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: Machine) -> None:
