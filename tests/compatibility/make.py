@@ -38,6 +38,7 @@ from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import be_busy
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import with_programs
+from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Outbox, Person, compare_erased
 from tests.support.stores import embedded_store
 
@@ -84,6 +85,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         orders = await be_busy(paid)
         paths = await _set_up(paid)
         orders |= await _sell(paid)
+        orders["disputed"] = await _dispute(paid)
         erased, orders["erased"] = await _erase_somebody(paid)
         factors = await _enrol_somebody(paid)
         key = await paid.did(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
@@ -91,7 +93,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
         await compare_erased(store, directory / "erased-accounts")
-        for name in ("returned", "cancelled", "guest", "to ship"):
+        for name in ("returned", "cancelled", "guest", "to ship", "disputed"):
             order = f"/v1/orders/{orders[name]}"
             paths += [f"{order}/{part}" for part in ("ship-to", "contact", "shipments", "returns", "refunds", "notes")]
             paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
@@ -184,6 +186,28 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     await _until(paid, f"/v1/orders/{of_guest['order']['id']}", "payment_status", "paid")
     orders = {"to ship": to_ship, "credited": credited, "by credit": by_credit, "transfer": transfer}
     return {name: order["id"] for name, order in {**orders, "guest": of_guest["order"]}.items()}
+
+
+async def _dispute(paid: PaidShop) -> int:
+    """Add an order with a repeated refund, withheld money and an open dispute. Return its id."""
+    order = await paid.placed({"pot": 2})
+    path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
+    await paid.paid(order, "tok_refund_fails")
+    await paid.becomes(order, payment_status="paid")
+    for number in (1, 2):
+        await paid.did(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
+        await _until(paid, f"{path}/refunds/{number}", "state", "failed")
+    await paid.did(paid.staff, f"{path}/shipments", {})
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
+    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid.did(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
+    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    url = paid.psp.make_url(f"/control/charges/{charge}/chargeback")
+    async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+        assert response.ok, await response.text()
+    await _until(paid, f"{path}/overview", "disputes", {"open": order["total"]})
+    return int(order["id"])
 
 
 async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
