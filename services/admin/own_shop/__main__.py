@@ -100,8 +100,9 @@ def load_settings() -> dict[str, str]:
     sys.path.insert(0, os.getcwd())  # a provider is loaded as the services load it: from here, with the settings
     os.environ.update(read_settings(SETTINGS) | (_OF_TRIAL if TRIAL.exists() else {}))
     make_private_directory(Path("overlay"))
-    if os.environ.setdefault("SHOP_OVERLAY", "overlay") != "overlay":
+    if Path(os.environ.get("SHOP_OVERLAY") or "overlay").resolve() != Path("overlay").resolve():
         raise kvstore.StartupError("the backups have only the folder overlay: use that one, and remove SHOP_OVERLAY")
+    os.environ["SHOP_OVERLAY"] = "overlay"
     if (backups := os.environ.get("BACKUP_DIRECTORY")) and Path(backups).resolve().is_relative_to(Path.cwd()):
         raise kvstore.StartupError("the backups would be lost with the shop's folder: set BACKUP_DIRECTORY outside it")
     check_folder(Path("overlay"))

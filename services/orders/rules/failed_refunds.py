@@ -74,9 +74,15 @@ def withhold(draft: Draft, purpose: Purpose, amount: int) -> None:
 
 
 def lower_withheld(draft: Draft) -> None:
-    """Call this after a refund: staff may have paid what they had withheld."""
-    if draft.order.withheld:
-        draft.set(withheld=tuple((_withheld(draft) & _items(draft, Refunded(draft).unpaid())).items()))
+    """Call this after a refund, also an external one: staff may have paid what they had withheld."""
+    if not draft.order.withheld:
+        return
+    refunded = Refunded(draft)
+    withheld, left = _withheld(draft) & _items(draft, refunded.unpaid()), refunded.overpaid(draft.order.disputes.taken)
+    for item, amount in withheld.items():
+        withheld[item] = min(amount, left)
+        left -= withheld[item]
+    draft.set(withheld=tuple((+withheld).items()))
 
 
 def allocate(draft: Draft, purpose: Purpose, amount: int) -> Purpose:

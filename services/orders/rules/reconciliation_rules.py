@@ -51,6 +51,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
         payment_rules.hold_if_given_twice(draft)
     if (draft.order.refunded, draft.order.refundable) != (before.refunded, before.refundable):
+        failed_refunds.lower_withheld(draft)
         _pass_on(draft, attempt, overpaid_before)
     settle(draft)
 

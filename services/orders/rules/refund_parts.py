@@ -156,7 +156,7 @@ class Refunded:
 
     def overpaid(self, won: int = 0) -> int:
         """Return what the customer has paid for goods that were cancelled or came back, and has not got back. `won` is
-        money in open disputes that counts as if the shop had won it."""
+        money in disputes that counts as if the shop had won it."""
         not_captured = max(0, self._order.owed - self._order.captured)
         return max(0, self.unpaid().amount - self.by_others + won - not_captured)
 

@@ -96,6 +96,8 @@ def owed_rest(rules: OrderRules) -> int:
         ("dispute, return, win", 3, 0),
         ("dashboard, return for 1, dispute, win", 2, 0),
         ("dashboard, dispute, return for 1, win", 2, 0),
+        ("return for 2, dashboard, dispute, cancel, win", 6, 0),
+        ("return for 2, dashboard, cancel, fail, dispute, win", 6, 0),
         ("return for 2, fail, dispute, win", 2, 0),
         ("return for 2, fail, dashboard, dashboard", 2, 0),
         ("return for 2, scratch, dispute, cancel, win", 6, 0),
