@@ -47,8 +47,7 @@ def still_owed(draft: Draft) -> Counter[int]:
         left -= debt
     owed = Counter({number: debt.total() for number, debt in debts.items()})
     if refunded.by_others and draft.order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):  # or all goes back
-        claimed = sum(share.total() for share in _for_gone_units(draft, debts).values())
-        covered = refunded.by_others - (_due(draft, refunded).total() - claimed)  # other gone units come first
+        covered = _spare_of_others(draft, _for_gone_units(draft, debts))
         for number, rest in owed.items():
             part = max(0, min(rest, covered, ever_by_others(draft) - draft.refunds[number].ever_by_others))
             owed[number] -= part
@@ -75,14 +74,10 @@ def withhold(draft: Draft, purpose: Purpose, amount: int) -> None:
 
 def lower_withheld(draft: Draft) -> None:
     """Call this after a refund, also an external one: staff may have paid what they had withheld."""
-    if not draft.order.withheld:
-        return
-    refunded = Refunded(draft)
-    withheld, left = _withheld(draft) & _items(draft, refunded.unpaid()), refunded.overpaid(draft.order.disputes.taken)
-    for item, amount in withheld.items():
-        withheld[item] = min(amount, left)
-        left -= withheld[item]
-    draft.set(withheld=tuple((+withheld).items()))
+    if draft.order.withheld:
+        refunded = Refunded(draft)
+        unpaid = _withheld(draft) & _items(draft, refunded.unpaid())
+        draft.set(withheld=tuple(_up_to(unpaid, refunded.overpaid(draft.order.disputes.taken)).items()))
 
 
 def allocate(draft: Draft, purpose: Purpose, amount: int) -> Purpose:
@@ -107,7 +102,12 @@ def repeated_by(draft: Draft, new: Refund, *, is_asked: bool) -> tuple[tuple[int
         return ()
     before, after = _for_gone_units(draft, debts), _for_gone_units(draft, debts, new)
     left, paid = _items(draft, Purpose.of(new), new.amount), {}
+    # If others have paid for the rest of the gone units, this refund can only be for those of failed refunds.
+    more = max(0, _spare_of_others(draft, after, new) - _spare_of_others(draft, before))
     for number in debts:
+        taken = _up_to(after[number] & (left - (before[number] - after[number])), more)
+        more -= taken.total()
+        after[number] -= taken
         paid[number] = (before[number] - after[number]) & left
         left -= paid[number]
     if is_asked:
@@ -145,6 +145,23 @@ def _for_gone_units(draft: Draft, debts: Debts, *new: Refund) -> Debts:
         after = _due(draft, counted)
         shares[number], before = (before - after) & debt, after
     return shares
+
+
+def _spare_of_others(draft: Draft, shares: Debts, *new: Refund) -> int:
+    """Return the money of external refunds and disputes that is left for failed refunds, after the refunds in `new`.
+    The gone units that are not in `shares` come first."""
+    refunded = Refunded(draft)
+    refunded.add(*new)
+    return max(0, refunded.by_others - _due(draft, refunded).total() + sum(one.total() for one in shares.values()))
+
+
+def _up_to(items: Counter[int], most: int) -> Counter[int]:
+    """Return at most `most` of `items` in all. The first items come first."""
+    part: Counter[int] = Counter()
+    for item, amount in items.items():
+        part[item] = min(amount, most)
+        most -= part[item]
+    return +part
 
 
 def _due(draft: Draft, refunded: Refunded) -> Counter[int]:

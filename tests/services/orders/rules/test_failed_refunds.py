@@ -98,6 +98,9 @@ def owed_rest(rules: OrderRules) -> int:
         ("dashboard, dispute, return for 1, win", 2, 0),
         ("return for 2, dashboard, dispute, cancel, win", 6, 0),
         ("return for 2, dashboard, cancel, fail, dispute, win", 6, 0),
+        ("dispute, dashboard, return for 2, fail, win", 3, 0),
+        ("dashboard, dashboard, dashboard, return for 2, fail", 5, 0),
+        ("dashboard, dashboard, dashboard, return for 2, fail, cancel", 6, 0),
         ("return for 2, fail, dispute, win", 2, 0),
         ("return for 2, fail, dashboard, dashboard", 2, 0),
         ("return for 2, scratch, dispute, cancel, win", 6, 0),
@@ -124,11 +127,14 @@ def test_a_failed_refund_is_paid_once(steps: str, refunded: int, rest: int) -> N
         assert (rules.order.refunded, owed_rest(rules)) == (refunded, rest)
 
 
-def test_the_customer_gets_the_price_of_the_units_that_are_gone_whatever_fails() -> None:
-    names = ["cancel", "cancel pot", "return", "return for 2", "dispute", "win", "fail", "fail", "settle"]
+@pytest.mark.parametrize("more", [(), ("dashboard",)])
+def test_the_customer_gets_the_price_of_the_units_that_are_gone_whatever_fails(more: tuple[str, ...]) -> None:
+    """A refund in the dashboard counts for these units, or comes on top."""
+    names = ["cancel", "cancel pot", "return", "return for 2", "dispute", "win", "fail", "fail", "settle", *more]
     for seed in range(length(short=20, long=500)):
         steps = [*random.Random(seed).choices(names, k=12), "win"]
         with after(steps) as rules:
             price = sum(line.unit_price * (line.cancelled + line.returned) for line in rules.order.lines)
             withheld = [step for step in steps if step.startswith("return")][:3].count("return for 2")
-            assert rules.order.refunded + owed_rest(rules) == price - withheld, steps
+            on_top = rules.order.refunded + owed_rest(rules) - (price - withheld)
+            assert 0 <= on_top <= steps.count("dashboard"), steps
