@@ -102,8 +102,8 @@ def main(
                 settings = read_settings(draft / SETTINGS)
             except kvstore.StartupError:  # an edit is saved before any start has checked it
                 click.echo(f"warning: the saved {SETTINGS} has a mistake. Correct it before the next start", err=True)
-                with open(draft / SETTINGS, "ab") as file:  # the last line wins, once the owner has corrected it
-                    file.write(os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n"))
+                last_line = os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n")  # it wins over earlier ones
+                replace_file(draft / SETTINGS, files[str(SETTINGS)] + last_line)
                 settings = {"BACKUP_DIRECTORY": str(source)}
             if trial:
                 _make_trial(draft, settings)
