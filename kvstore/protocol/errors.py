@@ -55,14 +55,16 @@ class KvError(Exception):
 
 
 class Refused(KvError):
-    """The store refuses the request, and nothing has changed. The same request will be refused again."""
+    """The store refuses the request, and nothing has changed. Unless the refusal `is_transient`, a retry will not
+    help."""
 
     default_code = "invalid_request"
 
     @property
-    def is_passing(self) -> bool:
-        """True if the cause is not in the request, and may end by itself. For example, the store is full."""
-        return self.code in _PASSING_CODES
+    def is_transient(self) -> bool:
+        """True if the same request can succeed later, for example when a full store has room again, or when the client
+        has read its rotated secret. Some causes last until an operator acts, so limit your retries."""
+        return self.code in _TRANSIENT_CODES
 
 
 class Conflict(Refused):
@@ -250,10 +252,35 @@ UNAVAILABLE_CODES = frozenset(
         "upgrade_pending",  # not all members understand this feature yet
     }
 )
-_PASSING_CODES = frozenset(
-    {"conflict", "revision_compacted", "quota_exceeded", "too_many_leases", "too_many_sessions", "wrong_cluster"}
-    | {"backup_behind"}
+# Refusals of a connection. Each handshake fails in the same way until credentials or settings change.
+HANDSHAKE_CODES = frozenset(
+    {
+        "wrong_cluster",
+        "version_mismatch",
+        "unauthenticated",
+        "tls_required",
+        "tls_not_offered",
+        "tls_failed",
+        "certificate_missing",
+        "certificate_untrusted",
+        "certificate_expired",
+        "certificate_not_valid_yet",
+        "certificate_mismatch",
+        "certificate_refused",
+        "certificate_revoked",
+        "certificate_wrong_purpose",
+    }
 )
+# Refusals that the request is not to blame for, so the same request can succeed later.
+_TRANSIENT_CODES = HANDSHAKE_CODES | {
+    "conflict",
+    "revision_compacted",  # a request that reads in parts was too slow
+    "quota_exceeded",
+    "lease_full",  # records with a TTL share leases, so other clients can fill one
+    "too_many_leases",
+    "too_many_sessions",
+    "backup_behind",
+}
 UNKNOWN_CODES = frozenset({"outcome_unknown"})
 STARTUP_CODES = frozenset(
     {

@@ -23,7 +23,7 @@ LOOK_S, LOOK_MAX_S = 1.0, 4.0
 SOON_S = 60.0
 # Errors that may pass by themselves. While the node was silent, another program may have taken its port. Or the name of
 # its address is not found for a moment, or descriptors are short again.
-_PASSING = ("address_in_use", "startup_failed")
+_TRANSIENT = ("address_in_use", "startup_failed")
 
 
 class Recovery:
@@ -82,7 +82,7 @@ class Recovery:
         try:
             await self._reopen()
         except (OSError, MemoryError, StartupError) as error:
-            if lacked_by(error) or (isinstance(error, StartupError) and error.code in _PASSING):
+            if lacked_by(error) or (isinstance(error, StartupError) and error.code in _TRANSIENT):
                 self._log.warning("the node could not come back yet", error=str(error))
                 self._wait()
             else:

@@ -349,7 +349,7 @@ async def _run(page: Page, visit: Visit) -> web.Response:
                 raise Refusal("body_too_large", 413)
             done = await action(visit)
         except Refusal as refusal:
-            if refusal.code in _TOKEN_REFUSED or (refusal.is_passing and _can_repeat(visit, refusal)):
+            if refusal.code in _TOKEN_REFUSED or (refusal.is_transient and _can_repeat(visit, refusal)):
                 raise
             visit.refusal = Refusal("outdated_form", 409) if refusal.code == "not_found" else refusal
         else:
@@ -368,7 +368,7 @@ def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
     """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
     file is never written into a page."""
     has_secret = bool(visit.uploads) or any(map(visit.is_secret, visit.form))
-    return (refusal.is_passing or refusal.status == 429) and bool(visit.form) and not has_secret
+    return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not has_secret
 
 
 def _refusal_of(error: Exception, visit: Visit) -> Refusal:

@@ -193,7 +193,7 @@ class JobRun:
                 # Only the transaction's own reads prove an outage. A lock that is held, or another cluster that is
                 # unavailable, must count as a failure. Otherwise a few such jobs would keep all places of the worker
                 # for ever.
-                if error is txn._read_error or (isinstance(error, Refused) and not error.is_passing):
+                if error is txn._read_error or (isinstance(error, Refused) and not error.is_transient):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
             finally:

@@ -116,7 +116,7 @@ class Member:
                 if not await self._balance():
                     return
             except KvError as error:  # running jobs go on as long as the lease does
-                if isinstance(error, Refused) and error.is_passing:  # a full store is full for all workers
+                if isinstance(error, Refused) and error.is_transient:  # a full store is full for all workers
                     self._unbalanced_since_ms = None
                 self._warn(error)
                 await asyncio.sleep(PAUSE_S)

@@ -286,7 +286,7 @@ class Worker:
             if refused.code in CONFLICTS:
                 self._log_job(logging.WARNING, "job has had repeated conflicts", job, why=str(refused))
                 return await self._again(run, self.CONFLICT, detail=str(refused)), self.CONFLICT
-            if refused.is_passing:  # like an outage, this is not a failed attempt
+            if refused.is_transient:  # like an outage, this is not a failed attempt
                 raise
             self._log_job(logging.ERROR, "job refused", job, refused)
             return await self._again(run, self.STORE_REFUSED, detail=str(refused)), self.STORE_REFUSED
@@ -339,7 +339,7 @@ class Worker:
                 if await run._end(compare, [parked, *also]):
                     return Ending.PARKED
             except Refused as refused:
-                if refused.is_passing:
+                if refused.is_transient:
                     raise
                 attempts_max, why = queue.attempts_max, str(refused)  # the store will refuse the same writes again
                 break

@@ -54,7 +54,7 @@ from kvstore.protocol.codec import (
     StatusRequest,
     Welcome,
 )
-from kvstore.protocol.errors import KvError, error_for
+from kvstore.protocol.errors import HANDSHAKE_CODES, KvError, error_for
 from kvstore.protocol.model import NodeStatus
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
@@ -77,26 +77,6 @@ REDIAL_AFTER_S = 1.5
 DIRECT_EVERY_S = 5.0
 # After a replica has failed, the leader may take its place for this long. Perhaps no other node can serve.
 LEADER_AS_REPLICA_S = 5.0
-
-# If a handshake ended with one of these codes, the next one would too.
-HOPELESS_CODES = frozenset(
-    {
-        "wrong_cluster",
-        "version_mismatch",
-        "unauthenticated",
-        "tls_required",
-        "tls_not_offered",
-        "tls_failed",
-        "certificate_missing",
-        "certificate_untrusted",
-        "certificate_expired",
-        "certificate_not_valid_yet",
-        "certificate_mismatch",
-        "certificate_refused",
-        "certificate_revoked",
-        "certificate_wrong_purpose",
-    }
-)
 
 
 class Route(IntEnum):
@@ -302,7 +282,7 @@ class Link:
 
     def _refused(self, code: str, message: str) -> None:
         """The node has refused the handshake. Remember it if the next handshake would also be refused."""
-        if code in HOPELESS_CODES:
+        if code in HANDSHAKE_CODES:
             self._is_refused = True
             self.refusal = error_for(code, f"{self.address}: {message}")
             self.last_error = str(self.refusal)

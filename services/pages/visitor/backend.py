@@ -41,7 +41,7 @@ log = structlog.get_logger("services.pages")
 
 class Refusal(Exception):
     """A service or a page has refused a request. `code` is one of `services/shared/problems.py`, or of `wording.py`. If
-    `is_passing` is true, the same request may succeed later. An extension gives the `text` for its own codes."""
+    `is_transient` is true, the same request may succeed later. An extension gives the `text` for its own codes."""
 
     text = ""
 
@@ -52,14 +52,14 @@ class Refusal(Exception):
         detail: str = "",
         errors: tuple[FieldError, ...] = (),
         *,
-        is_passing: bool = False,
+        is_transient: bool = False,
     ) -> None:
         super().__init__(f"{detail} [{code}]")
         self.code = code
         self.status = status
         self.detail = detail
         self.errors = errors
-        self.is_passing = is_passing
+        self.is_transient = is_transient
 
 
 def pointer_to(name: str) -> str:
@@ -95,7 +95,7 @@ class Backend:
 
     def unavailable(self) -> Refusal:
         """Return the refusal that says that this service is unavailable."""
-        return Refusal(f"{self.name}_unavailable", 503, is_passing=True)
+        return Refusal(f"{self.name}_unavailable", 503, is_transient=True)
 
     @contextmanager
     def calling(self, visit: object) -> Iterator[None]:
@@ -200,5 +200,5 @@ class Service:
             raise aiohttp.ClientError(f"status {response.status}, without a problem body") from None
         if problem.code in _UNAVAILABLE_CODES:
             raise self._backend.unavailable()
-        is_passing = problem.retryable and problem.status == 503
-        raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)
+        is_transient = problem.retryable and problem.status == 503
+        raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_transient=is_transient)

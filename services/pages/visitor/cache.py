@@ -67,7 +67,7 @@ class Cache(Generic[T]):
             with self._source.calling(object()):  # if the service hangs, only some requests may wait for it
                 made = await asyncio.shield(self._making[key])
             if isinstance(made, Refusal):
-                raise Refusal(made.code, made.status, is_passing=True)
+                raise Refusal(made.code, made.status, is_transient=True)
             if made is not None:
                 self._hits.inc()
                 return made.value
@@ -82,7 +82,7 @@ class Cache(Generic[T]):
         try:
             made = entry = await make()
         except Refusal as refusal:
-            if refusal.is_passing:  # any other may concern only this visitor, such as a rate limit
+            if refusal.is_transient:  # any other may concern only this visitor, such as a rate limit
                 made = refusal
             raise
         finally:

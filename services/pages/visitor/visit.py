@@ -339,7 +339,7 @@ class Visit:
     def kept(self, form_id: str, name: str, fresh: str) -> str:
         """Return the hidden field `key` or `seen` of a form. A form that comes back without a response of the service
         keeps both. An earlier copy of it may have taken effect, and with a new key a refund would be paid twice."""
-        is_open = self.refusal is not None and (self.refusal.is_passing or self.refusal.code in _NOT_CARRIED_OUT)
+        is_open = self.refusal is not None and (self.refusal.is_transient or self.refusal.code in _NOT_CARRIED_OUT)
         return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh
 
     @staticmethod

@@ -187,9 +187,8 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
         return Problem("outcome_unknown", f"The store did not respond in time; {how}", retryable=safe)
     if isinstance(error, kvstore.Unavailable):
         return Problem("store_unavailable", "The store cannot be reached now. Nothing has changed; try again")
-    passing = problem_of(error) if isinstance(error, kvstore.Refused) else None
-    if passing is not None:
-        return passing
+    if isinstance(error, kvstore.Refused) and (transient := problem_of(error)) is not None:
+        return transient
     if isinstance(error, web.HTTPException):
         code = _HTTP_PROBLEMS.get(error.status, "malformed_request")
         headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None

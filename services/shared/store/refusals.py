@@ -1,8 +1,4 @@
-"""Transient refusals of the store: they are not caused by the request, so a retry can succeed.
-
-`kvstore.Refused` means that the same request would be refused again. For the codes below, this only holds for now:
-others use the store as well, and it may be full. So a client gets a 503 and may try again, and a job waits.
-"""
+"""Turns a transient refusal by the store (`kvstore.Refused.is_transient`) into a 503, which the client can retry."""
 
 from __future__ import annotations
 
@@ -16,24 +12,16 @@ STORE_FULL: Final = "store_full"
 # But if all clients asked every second, they would only add load.
 _FULL_RETRY_AFTER_S: Final = 30
 
-# The code of each transient refusal, and the code of the problem.
-_PASSING: Final = {
-    "conflict": "contended",
-    "revision_compacted": "contended",  # a request that reads in parts was too slow
-    "quota_exceeded": STORE_FULL,
-    "too_many_leases": STORE_FULL,
-    "lease_full": "store_unavailable",  # too many records expire at the same time
-    "too_many_sessions": "store_unavailable",
-    "wrong_cluster": "store_unavailable",  # until the right cluster is back, or a person agrees to this one
-}
-
 
 def problem_of(refusal: kvstore.Refused) -> Problem | None:
-    """Return the 503 for a transient refusal. Return None for any other one: then the mistake is ours."""
-    code = _PASSING.get(refusal.code)
-    if code == STORE_FULL:
+    """Return the 503 for a transient refusal, or None for any other refusal, which is a bug in the service."""
+    if not refusal.is_transient:
+        return None
+    if refusal.code in ("quota_exceeded", "too_many_leases"):
         return full_store("The store takes no new records now. Nothing has changed; try again later")
-    return Problem(code, "The store cannot do this now. Nothing has changed; try again") if code is not None else None
+    is_contended = isinstance(refusal, kvstore.Conflict | kvstore.RevisionCompacted)
+    detail = "The store cannot do this now. Nothing has changed; try again"
+    return Problem("contended" if is_contended else "store_unavailable", detail)
 
 
 def full_store(detail: str) -> Problem:

@@ -200,7 +200,7 @@ async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
         assert all(("public" in headers["Cache-Control"]) == (status == 200) for status, _, headers in responses)
         return sorted(status for status, _, _ in responses)
 
-    assert await statuses("/", Refusal("orders_unavailable", 503, is_passing=True)) == [503] * 4
+    assert await statuses("/", Refusal("orders_unavailable", 503, is_transient=True)) == [503] * 4
     assert (await statuses("/"), cached.calls) == ([200] * 4, ["/v1/products", "/v1/countries"])
     assert (await statuses("/products/a-cup"), cached.calls) == ([200] * 4, ["/v1/catalogue/handles/a-cup"])
     assert await statuses("/terms", Refusal("rate_limited", 429)) == [200, 200, 200, 429]

@@ -403,7 +403,7 @@ class Machine:
                 world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
             self._gone(silently=False)
             self.files.kill()
-            if error.code != "startup_failed":  # the disk had only a passing failure
+            if error.code != "startup_failed":  # the disk had only a transient failure
                 self.is_broken = self.is_broken or error.code
             return False
         except Exception as error:

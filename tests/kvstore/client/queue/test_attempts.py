@@ -267,13 +267,16 @@ async def test_a_failure_in_a_task_group_of_the_handler_counts_as_an_attempt(
     assert [(parked.code, parked.job.attempt) for parked in await parked_in(store)] == [("internal", 2)]
 
 
-async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(store: kvstore.Client) -> None:
+@pytest.mark.parametrize("code", ["quota_exceeded", "unauthenticated"])
+async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(
+    store: kvstore.Client, code: str
+) -> None:
     times_s: list[float] = []
 
     async def refused(run: JobRun) -> None:
         times_s.append(time.monotonic())
         if len(times_s) <= 5:
-            raise kvstore.Refused("the store is full", code="quota_exceeded")
+            raise kvstore.Refused("a transient refusal, which is not a failed attempt", code=code)
         await counted(run)
 
     async with working(store, kind=refused):

@@ -17,7 +17,6 @@ from kvstore import JobRun
 from kvstore.cli.data.history import forget_history
 from services.shared.serving.app import operators_app
 from services.shared.store.owners import Service
-from services.shared.store.refusals import problem_of
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 from tests.kvstore.client.queue.helpers import count_becomes, count_of, counted, running
@@ -172,27 +171,3 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         await count_becomes(store, jobs.queue_of(Service.ORDERS).jobs_prefix, 0)
     assert await store.get(b"done/a") is not None
     assert await count_of(store, jobs.queue_of(Service.ORDERS).parked_prefix) == 0
-
-
-@pytest.mark.parametrize(
-    ("code", "problem_code"),
-    [
-        ("quota_exceeded", "store_full"),
-        ("too_many_leases", "store_full"),
-        ("too_many_sessions", "store_unavailable"),
-        ("wrong_cluster", "store_unavailable"),
-        ("revision_compacted", "contended"),
-        ("conflict", "contended"),
-        ("lease_not_found", None),
-        ("lease_full", "store_unavailable"),
-        ("out_of_range", None),
-        ("value_too_large", None),
-    ],
-)
-def test_refusals_that_pass_are_a_503(code: str, problem_code: str | None) -> None:
-    refusal = kvstore.Refused("no", code=code)
-    found = problem_of(refusal)
-    assert (found.code if found is not None else None) == problem_code
-    if found is not None:
-        assert (found.kind.status, found.retryable) == (503, True)
-    assert refusal.is_passing == (problem_code is not None and not code.startswith("lease"))
