@@ -329,7 +329,7 @@ async def _our_round(
         leader=leader.name,
         elections=await _term(cluster) - term,
         backup_bytes=(await asyncio.to_thread(backup.stat)).st_size,
-        snapshot_bytes=sum(one.size_bytes for one in join.snapshots_in(cluster.nodes[join.NEW].log())),
+        snapshot_bytes=join.snapshot_bytes(cluster.nodes[join.NEW].log()),
         history_compacted=history_compacted,
     )
 

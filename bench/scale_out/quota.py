@@ -21,9 +21,9 @@ _HELP = "Run it as root, or with `systemd-run --user --scope --property=Delegate
 class Quota:
     """Gives processes `share` of a core each. Raises BenchError if this user cannot do that here."""
 
-    def __init__(self, share: float, proc: Path = Path("/proc/self")) -> None:
+    def __init__(self, share: float) -> None:
         self.share = share
-        self._home, self._is_v1 = _own_group(proc)
+        self._home, self._is_v1 = _own_group()
         # In v2, a group with processes cannot limit its children. So the new groups are children of an ancestor.
         able = (one for one in (self._home, *self._home.parents) if self._is_v1 or _limits_children(one))
         if (parent := next(able, None)) is None:
@@ -57,10 +57,10 @@ class Quota:
         group.rmdir()
 
 
-def _own_group(proc: Path) -> tuple[Path, bool]:
+def _own_group() -> tuple[Path, bool]:
     """Return the directory of this process's group for CPU time, and whether it is one of cgroup v1."""
-    mounts = [line.split() for line in (proc / "mounts").read_text().splitlines()]
-    groups = [line.split(":", 2) for line in (proc / "cgroup").read_text().splitlines()]
+    mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
+    groups = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     for kind, controller in (("cgroup", "cpu"), ("cgroup2", "")):
         roots = [one[1] for one in mounts if one[2] == kind and controller in ("", *one[3].split(","))]
         paths = [path for _, controllers, path in groups if controller in controllers.split(",")]

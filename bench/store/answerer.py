@@ -1,8 +1,7 @@
 """A server that only responds. It shows how many requests the generator can send at most.
 
 It speaks the native protocol, stores nothing, and responds to every request with success. Its figures say
-nothing about kvstore. Tests of the generator use it also: with `--refuse KIND` it refuses one kind of request, and
-the run must fail.
+nothing about kvstore.
 
 `python -m bench.store.answerer PORT` serves on loopback until it is terminated.
 """
@@ -22,7 +21,6 @@ from bench.store import workloads
 from kvstore.protocol import codec
 from kvstore.protocol.model import (
     CloseSession,
-    ErrorResult,
     NodeStatus,
     OpenSession,
     Put,
@@ -43,7 +41,6 @@ _RESULTS: dict[type, Result] = {
     Range: RangeResult(123_456, (Record(workloads.key_of(1), workloads.value_of(1), 1, 1, 1),), 1),
     Txn: TxnResult(123_456, True, tuple(PutResult(123_456) for _ in range(4))),
 }
-_REFUSAL = ErrorResult("out_of_range", "refused, as this server was told to")
 
 
 class AnsweringConnection(asyncio.Protocol):
@@ -72,11 +69,11 @@ class AnsweringConnection(asyncio.Protocol):
         self._transport.write(b"".join(out))
 
 
-async def serve(port: int, refuse: str) -> None:
+async def serve(port: int) -> None:
     responses = {}
     for kind, result in _RESULTS.items():
         tag: int = kind.__struct_config__.tag  # type: ignore[attr-defined]
-        responses[tag] = codec.encode_result(_REFUSAL if kind.__name__ == refuse else result)
+        responses[tag] = codec.encode_result(result)
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, ended.set)
@@ -89,6 +86,4 @@ async def serve(port: int, refuse: str) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m bench.store.answerer", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("port", type=int)
-    parser.add_argument("--refuse", default="", choices=["", *(kind.__name__ for kind in _RESULTS)])
-    options = parser.parse_args()
-    uvloop.run(serve(options.port, options.refuse))
+    uvloop.run(serve(parser.parse_args().port))

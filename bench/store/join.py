@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from datetime import datetime
 
 import msgspec
 from msgspec import Struct
@@ -18,13 +17,6 @@ _RESPONSE_S = 10.0
 NEW = "n4"
 
 _LOOK_S = 0.1
-
-
-class Snapshot(Struct, frozen=True, kw_only=True):
-    """A snapshot that the new node received, as its log tells. `seconds`: from the offer until it was verified."""
-
-    size_bytes: int
-    seconds: float
 
 
 async def join(cluster: MeasuredCluster, leader: str) -> None:
@@ -54,24 +46,22 @@ async def status_of(cluster: MeasuredCluster, name: str) -> NodeStatus:
     return status
 
 
-def snapshots_in(log: str) -> list[Snapshot]:
-    """Return the snapshots that a node received and installed, according to its JSON log."""
-    found = []
-    offered: tuple[datetime, int] | None = None
+def snapshot_bytes(log: str) -> int:
+    """Return the total size of the snapshots that a node received and installed, according to its JSON log."""
+    installed = offered = 0
     for line in log.splitlines():
         try:
             said = msgspec.json.decode(line, type=_LogLine)
         except msgspec.DecodeError:  # a traceback
             continue
         if said.event == "receiving a snapshot":
-            offered = said.timestamp, said.size_bytes
-        elif said.event == "installing a snapshot" and offered is not None:
-            found.append(Snapshot(size_bytes=offered[1], seconds=(said.timestamp - offered[0]).total_seconds()))
-            offered = None
-    return found
+            offered = said.size_bytes
+        elif said.event == "installing a snapshot":
+            installed += offered
+            offered = 0
+    return installed
 
 
 class _LogLine(Struct, frozen=True, kw_only=True):
     event: str
-    timestamp: datetime
     size_bytes: int = 0

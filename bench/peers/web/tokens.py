@@ -9,7 +9,7 @@ once, and then remembered until it expires. Keys and ended sessions must be read
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import jwt
@@ -36,23 +36,22 @@ class Refused(Exception):
 class TokenCheck:
     """The token check of one process."""
 
-    def __init__(self, clock_s: Callable[[], float] = time.time, audience: Audience = Audience.SERVICES) -> None:
+    def __init__(self, audience: Audience = Audience.SERVICES) -> None:
         self._audience = audience
-        self._clock_s = clock_s
         self._keys: dict[str, bytes] = {}
         self._ended: Collection[str] = frozenset()
         self._looked_at_s = float("-inf")
         self._verified: dict[str, tuple[Caller, float]] = {}
 
     def is_stale(self) -> bool:
-        return self._clock_s() - self._looked_at_s >= LOOK_EVERY_S
+        return time.time() - self._looked_at_s >= LOOK_EVERY_S
 
     def learn(self, keys: Mapping[str, bytes], ended: Collection[str]) -> None:
         if keys != self._keys:
             self._keys = dict(keys)
             self._verified.clear()
         self._ended = frozenset(ended)
-        self._looked_at_s = self._clock_s()
+        self._looked_at_s = time.time()
 
     def caller(self, header: str | None) -> Caller:
         """Return the user of an Authorization header. Raises `Refused`."""
@@ -64,7 +63,7 @@ class TokenCheck:
         seen = self._verified.get(token)
         if seen is None:
             seen = self._verify(token)
-        elif self._clock_s() >= seen[1]:
+        elif time.time() >= seen[1]:
             del self._verified[token]
             raise Refused("token_expired")
         caller = seen[0]
@@ -87,7 +86,7 @@ class TokenCheck:
             good_until_s = float(claims["exp"]) + _CLOCK_SKEW_S
         except (jwt.InvalidTokenError, KeyError, TypeError, ValueError):
             raise Refused("invalid_token") from None
-        if self._clock_s() >= good_until_s:
+        if time.time() >= good_until_s:
             raise Refused("token_expired")
         if len(self._verified) >= VERIFIED_MAX:
             self._verified.clear()

@@ -22,12 +22,8 @@ _encode = msgspec.json.Encoder().encode
 
 
 def create_app() -> Flask:
-    return build(Redis(unix_socket_path=os.environ[SOCKET]))
-
-
-def build(redis: Any) -> Flask:
     # `Any`, because the types of redis-py cover the responses for all of its settings.
-
+    redis: Any = Redis(unix_socket_path=os.environ[SOCKET])
     app = Flask(__name__)
     check = TokenCheck(audience=Audience.USERS)
 

@@ -1,0 +1,31 @@
+"""The checks that fail a benchmark when the shop loses or duplicates an order can detect these violations."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.commands.http import CONNECTIONS, check_taken
+from bench.common.results import BenchError
+from bench.sale.shop import check_counts
+from services.admin.audit.run import Report
+
+
+def test_each_acknowledged_order_must_take_one_unit() -> None:
+    check_taken("x", taken=100, answered=100)
+    check_taken("x", taken=100 + 2 * CONNECTIONS, answered=100)
+    for taken in (99, 100 + 2 * CONNECTIONS + 1):
+        with pytest.raises(BenchError, match=f"x: 100 orders got the status 201, but {taken} were taken"):
+            check_taken("x", taken, 100)
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"paid": 49}, {"orders": 51}, {"charges on the books": 51}, {"jobs due": 52}, {"jobs parked": 1}]
+)
+def test_a_clean_audit_is_not_enough_if_an_order_is_unpaid_or_work_is_left(wrong: dict[str, int]) -> None:
+    def check(counts: dict[str, int]) -> None:
+        check_counts(Report(1, True, 71, counts, {}, [], True, 0, 1, 0.0), counts["paid"], sales=50)
+
+    right = {"paid": 50, "orders": 50, "charges on the books": 50, "jobs due": 2, "jobs parked": 0}
+    check(right)
+    with pytest.raises(BenchError, match="the buyers saw 50 sales"):
+        check(right | wrong)

@@ -1,0 +1,127 @@
+"""Runs each command of `python -m bench` at its smallest size, and checks that it measures something.
+
+The figures only have to be positive, because their size depends on the machine.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench.common.results import BenchError
+from bench.scale_out.quota import Quota
+from tests.support.rig.cluster import ROOT
+from tests.support.rig.process import Process, python
+
+_TIMEOUT_S = 600.0  # shorter than the time limit of a test, so that a hanging command is reported with its output
+_SMALLEST = {
+    "core": "--quick --brief --peers none --keys 50 --window 0.5",
+    "http": "--quick --peers none --users 10 --window 1",
+    "sale": "--buyers 4 --window 0.5",
+    "visit": "--products 10 --visitors 4 --window 0.5",
+    "scale-out": "--up-to 2 --share 0.5 --products 10 --bare --window 0.5",
+    "compare": "HEAD --workloads put --peers none --window 1",
+    "tail": "--peers none --records 100 --most 1 --single 1 --seconds 1",
+}
+
+Results = Callable[[str], Path]
+
+
+def bench(directory: Path, arguments: str) -> str:
+    """Run `python -m bench` with all its files in `directory`, assert that it succeeds, and return its output."""
+    # pytest-benchmark measures nothing if it believes that it runs in a worker of xdist.
+    environment = {"TMPDIR": str(directory), "PYTEST_XDIST_WORKER": None}
+    command = python("bench", *arguments.split())
+    process = Process(directory / "bench.log", command, environment=environment, directory=directory).start()
+    try:
+        assert process.reap(_TIMEOUT_S) == 0, process.describe()
+    finally:
+        process.stop()  # on SIGTERM, the command stops the servers that it started
+    return process.log()
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    missing = [program for program in programs if shutil.which(program) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"{', '.join(missing)} not installed: make bench-deps")
+
+
+def needs_cgroups() -> pytest.MarkDecorator:
+    try:
+        Quota(0.5)
+    except (BenchError, OSError) as error:
+        return pytest.mark.skipif(True, reason=f"cannot limit CPU time, and `make bench-deps` does not help: {error}")
+    return pytest.mark.skipif(False, reason="")
+
+
+def read(path: Path) -> Any:
+    return json.loads(path.read_bytes())
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
+    """Return a function that runs a command and returns its JSON file. Each runs once, so `report` reuses the files."""
+
+    @functools.cache
+    def run(command: str) -> Path:
+        directory = tmp_path_factory.mktemp(command)
+        bench(directory, f"{command} {_SMALLEST[command]} --rounds 1 --json results.json")
+        return directory / "results.json"
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "core",
+        pytest.param("http", marks=needs("wrk")),
+        "sale",
+        "visit",
+        pytest.param("scale-out", marks=needs_cgroups()),
+        pytest.param("compare", marks=pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")),
+    ],
+)
+def test_throughput_is_measured(results: Results, command: str) -> None:
+    rates = [one["per_second"] for one in read(results(command))["measurements"]]
+    assert min(rates, default=0) > 0
+
+
+def test_tail_measures_latency_in_each_phase(results: Results) -> None:
+    (ours,) = read(results("tail"))["ours"]
+    measured = [phase["name"] for phase, latencies in ours["phases"] if latencies["p50_ms"] > 0]
+    assert measured == ["steady", "backup", "join"]
+
+
+@needs("cc", "redis-server", "redis-cli")
+def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
+    # Not SET, because its exit code depends on the throughput.
+    output = bench(tmp_path, "redis --tests incr --connections 4 --rounds 1 --window 0.5")
+    assert len(re.findall(r" [1-9][\d,]*/s ", output)) == 2, output
+
+
+def test_micro_times_a_function(tmp_path: Path) -> None:
+    # `make test` runs all of bench/micro, but without timing.
+    bench(
+        tmp_path, "micro -k test_decode_put -p no:cacheprovider --benchmark-max-time=0.01 --benchmark-json=micro.json"
+    )
+    (timed,) = read(tmp_path / "micro.json")["benchmarks"]
+    assert timed["stats"]["ops"] > 0
+
+
+def test_report_presents_the_results_of_other_commands(results: Results, tmp_path: Path) -> None:
+    # Without `--from-json`, it would repeat these commands at sizes that take several minutes.
+    for command, name in {"core": "core", "visit": "visit", "sale": "sale-whole", "tail": "tail"}.items():
+        shutil.copy(results(command), tmp_path / f"{name}.json")
+    bench(tmp_path, "report --from-json . --out .")
+    page = (tmp_path / "report.md").read_text(encoding="utf-8")
+    for row in ("visits", "whole sales", "store alone: put, 256"):
+        (rate,) = re.findall(rf"^\| \**{row}[^|]*\| +([\d,.]+)/s", page, re.MULTILINE)
+        assert float(rate.replace(",", "")) > 0
+    assert {plot.name for plot in tmp_path.glob("*.svg")} == {"throughput.svg", "cpu.svg", "tail.svg"}
