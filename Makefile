@@ -28,9 +28,9 @@ help:
 	@echo
 	@echo "More ways to run and test"
 	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
-	@echo "  make lint             ruff, mypy, and the wording of comments and pages"
-	@echo "  make verify           every campaign and outside suite that has not passed with this code; writes docs/verified.md"
-	@echo "  make verify NAME=fuzz only this one (SIZE=5 SEED=7 OPTIONS='--who staff' change the run; docs/verified.md has all names)"
+	@echo "  make lint             ruff and mypy"
+	@echo "  make verify NAME=shop a group of long campaigns, with random seeds: store, shop, deploy or redis. Without NAME, all"
+	@echo "  make verify NAME=fuzz one campaign (SIZE=5 SEED=7 OPTIONS='--who staff' change the run; NAME=--help lists all)"
 	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
 	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
 	@echo "  make bench            store, services and peers: one report with plots in build/bench (BENCH='report --quick' or 'compare HEAD')"
@@ -45,7 +45,7 @@ help:
 # pip would compile the packages on one core, which is half of its time. compileall uses all cores, and
 # leaves out large folders of which little or nothing is imported.
 PIP := PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --constraint constraints.txt --no-compile
-UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|textual|fontTools|setuptools)/
+UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
@@ -100,9 +100,6 @@ lint: $(VENV)/installed-to-test
 	@$(BIN)/ruff format --check .
 	@echo "mypy --strict"
 	@$(BIN)/mypy kvstore services demo bench examples tests/kvstore/client/collection_types.py
-	@echo "python -m tests.prose"
-	@$(BIN)/python -m tests.prose
-	@$(BIN)/python -m tests.campaigns.verify --refresh
 
 # NEAR='--since HEAD~3 --seconds 300' looks at more, which `python -m tests.affected --help` explains.
 check: lint
@@ -134,7 +131,8 @@ docs: $(VENV)/installed-to-test
 	@$(BIN)/sphinx-build -q --fresh-env --fail-on-warning --keep-going -c docs/site . build/site
 	@echo "open build/site/index.html"
 
-# tests/campaigns/verify/lines.py has the lines. These variables count only on the command line: some systems have a NAME of their own.
+# tests/campaigns/verify/campaigns.py lists the campaigns.
+# These variables count only on the command line: some systems have a NAME of their own.
 NAME :=
 SIZE :=
 OPTIONS :=

@@ -1,8 +1,8 @@
 """Runs the tests nearest to your change, for about half a minute: `python -m tests.affected`, a part of `make check`.
 
 The change is what differs from the last commit. If nothing does, it is what your branch adds to main, or else the last
-commit. A test module that imports a changed module is near. It is further away if it imports it through others. The
-nearest tests run first; when the time is over, no other test begins. The last lines say what was left out.
+commit. Edited test files run first and in full, however long they take. Then come the test modules that import a
+changed module, directly or through others, nearest first, until the time is up. The last lines say what was left out.
 
     python -m tests.affected --since HEAD~3        what changed after that commit
     python -m tests.affected --seconds 300         more tests
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 import pytest
@@ -53,7 +53,8 @@ def changed_files(since: str = "") -> list[str]:
 
 
 def _git(*arguments: str, check: bool = True) -> list[str]:
-    ran = subprocess.run(["git", *arguments], cwd=ROOT, check=check, stdout=subprocess.PIPE, text=True)
+    command = ["git", "-c", "core.quotePath=false", *arguments]
+    ran = subprocess.run(command, cwd=ROOT, check=check, stdout=subprocess.PIPE, text=True)
     return ran.stdout.splitlines()
 
 
@@ -90,11 +91,12 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
 
 
 class Budget:
-    """A plugin of pytest: once the time is over, it runs no further test and notes those that are left. The time begins
-    with the first test."""
+    """A pytest plugin that skips and counts the remaining tests once the time is up, except those in `edited` files.
+    The time begins with the first test."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, edited: Container[str]) -> None:
         self._seconds = seconds
+        self._edited = edited
         self._ends_s: float | None = None
         self.left_out: Counter[str] = Counter()
 
@@ -102,7 +104,7 @@ class Budget:
     def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
         if self._ends_s is None:
             self._ends_s = time.monotonic() + self._seconds
-        if time.monotonic() < self._ends_s:
+        if time.monotonic() < self._ends_s or name_of(item.path) in self._edited:
             return None  # pytest runs it
         self.left_out[name_of(item.path)] += 1
         return True
@@ -114,18 +116,19 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--since", default="", metavar="COMMIT", help="what changed after this commit")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="begin no test after that (%(default)s)")
-    parser.add_argument("--modules", type=int, default=MODULES_MAX, help="test modules at most (%(default)s)")
+    parser.add_argument("--modules", type=int, default=MODULES_MAX, help="most unedited test modules (%(default)s)")
     options = parser.parse_args(arguments)
     changed = changed_files(options.since)
     found = near_tests(changed)
-    slow = [file for file, distance in found.items() if distance and file.startswith(SLOW)]
-    quick = [file for file in found if file not in slow]
-    files, further = quick[: options.modules], quick[options.modules :]
+    edited = [file for file, distance in found.items() if distance == 0]
+    slow = [file for file in found if file not in edited and file.startswith(SLOW)]
+    quick = [file for file in found if file not in edited and file not in slow]
+    files, further = [*edited, *quick[: options.modules]], quick[options.modules :]
     print(f"{len(changed)} changed files, {len(found)} test modules that they can reach")
     if not files:
         print("No test is near. `make test` runs all.")
         return 0
-    budget = Budget(options.seconds)
+    budget = Budget(options.seconds, edited)
     status = pytest.main(["-q", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
     for why, left_out in {
         f"{options.seconds:g} s are over": list(budget.left_out),

@@ -41,8 +41,8 @@ structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.p
 # These helpers contain assertions, and pytest must show the compared values.
 pytest.register_assert_rewrite("tests.kvstore.state.access.access_rights", "tests.services.orders")
 
-# The files that take longest, each more than about 20 s. They begin first. Otherwise one worker would still be busy
-# with the last of them when all others have ended.
+# The files that take longest, each more than about 20 s. In a parallel run they begin first, so that one worker
+# is not still busy with them when all others have finished.
 _LONGEST = (
     "test_in_chromium.py",
     "test_slice.py",
@@ -76,7 +76,9 @@ def pytest_collection() -> Generator[None]:
         gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not hasattr(config, "workerinput"):  # a serial run keeps the order of its arguments, which `make check` needs
+        return
     rank = {name: place for place, name in enumerate(_LONGEST)}
     items.sort(key=lambda item: rank.get(item.path.name, len(rank)))
 

@@ -1,12 +1,12 @@
-"""Pages, comments and messages name only targets of the Makefile, and lines of `make verify`, that exist.
+"""Pages, comments and messages name only targets of the Makefile, and campaigns of `make verify`, that exist.
 tests/long.txt names only tests that exist."""
 
 from __future__ import annotations
 
 import re
 
-from tests.campaigns.verify.code import git
-from tests.campaigns.verify.lines import LINES
+from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS
+from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
 
 # A command stands in backticks or quotes, at the start of a line, after a colon, or after a part of a shell command.
@@ -18,11 +18,11 @@ MENTIONS = [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlin
 def test_each_named_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert [one for one in MENTIONS if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
-    assert len(targets) <= 14, "a campaign gets a line in tests/campaigns/verify/lines.py, and not a target"
+    assert len(targets) <= 14, "a campaign belongs in tests/campaigns/verify/campaigns.py, and needs no target"
 
 
-def test_each_named_line_exists() -> None:
-    names = {line.name for line in LINES}
+def test_each_named_campaign_exists() -> None:
+    names = {*CAMPAIGNS, *GROUPS, "--help"}
     assert [one for one in MENTIONS for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []
 
 

@@ -1,1 +1,1 @@
-"""Tests of the test tools. They show that each check can fail."""
+"""Tests of the fake disk and network, and proofs that each checker can detect a violation."""

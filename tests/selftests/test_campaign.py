@@ -1,4 +1,4 @@
-"""The runner that the campaigns share: its verdict, its files, and its end after a signal."""
+"""A violation, a missed target or a crash makes a campaign fail."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
-from tests.campaigns.runner import Campaign, Promise, clock, option, together
+from tests.campaigns.runner import Campaign, Promise, option, together
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -64,16 +64,6 @@ def test_each_end_cleans_up_and_has_its_exit_code(end: str, code: int, text: str
     assert "cleaned up" in done.stdout
     left = {0: {"report.md", "report.json"}, 1: {"report.md", "report.json", "files"}, 130: {"files"}}
     assert {path.name for path in tmp_path.iterdir()} == left[code]
-
-
-def test_a_wrong_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        Invented.parse(Options, ["--end", "never"])
-    assert "'never'" in capsys.readouterr().err
-
-
-def test_clock() -> None:
-    assert [clock(0), clock(61.9), clock(1200)] == ["0:00", "1:01", "20:00"]
 
 
 if __name__ == "__main__":

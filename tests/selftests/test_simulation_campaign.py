@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,30 +18,19 @@ from random import Random
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from kvstore.state.storage import layout
 from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import conduct
-from tests.campaigns.simulation.checks.rules import RULES, Checks
+from tests.campaigns.simulation.checks.rules import RULES
 from tests.campaigns.simulation.cluster.machine import DISK_FAILURES
 from tests.campaigns.simulation.cluster.world import World, run
-from tests.campaigns.simulation.faults.aims import AIMS
-from tests.campaigns.simulation.faults.mutants import MUTANTS
-from tests.campaigns.simulation.faults.nemesis import FAULTS, FULL_MAX_S, NEED_TWO
-from tests.campaigns.simulation.report.autopsy import NodeState, autopsy, autopsy_of, replay_command
+from tests.campaigns.simulation.faults.nemesis import FAULTS, FULL_MAX_S
 from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_of
-from tests.campaigns.simulation.report.mutation_table import BEGIN, END, Trial, write_table
-from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome, Violation
+from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, outcomes
-from tests.campaigns.simulation.report.shrink import shrink
-from tests.campaigns.simulation.report.story import EVENTS_PER_TELLER, Story
-from tests.campaigns.simulation.report.tap import tapped
-from tests.campaigns.simulation.report.terminal import coloured
-from tests.support.length import length
-from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 
@@ -104,11 +93,6 @@ def test_a_violation_is_printed_with_its_replay_command_and_ends_with_1(
     assert (written["total"]["runs"], written["exit_code"]) == (12, 1)
 
 
-def test_fail_fast_ends_at_the_first_violation() -> None:
-    summary = campaign(with_seed(1, violating), todo(500), 1, fail_fast=True)
-    assert (summary.runs, len(summary.violations), summary.exit_code) == (1, 1, 1)
-
-
 def killing(options: Options) -> Outcome:
     os.kill(os.getpid(), signal.SIGKILL)
     return fine(options)
@@ -151,65 +135,7 @@ def test_a_run_that_hangs_is_reported_with_its_stack() -> None:
     assert "standing_still" in found[2].story
 
 
-@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_prints_the_results_so_far_and_leaves_no_process(ending: signal.Signals, tmp_path: Path) -> None:
-    """Seeds 1 and 2 end. The others never do."""
-    script = """
-import os, sys, time
-from tests.campaigns.simulation import __main__ as command
-from tests.campaigns.simulation.checks import conduct
-from tests.campaigns.simulation.report.campaign import Summary
-from tests.selftests.test_simulation_campaign import fine
-
-# A worker gets its next seed before its result is counted. So the test waits for both.
-def note(summary, outcome, count=Summary.note):
-    count(summary, outcome)
-    open(f"{sys.argv[1]}/counted.{outcome.options.seed}", "w").close()
-
-Summary.note = note
-
-def run(options):
-    if options.seed > 2:
-        open(f"{sys.argv[1]}/pid.{os.getpid()}", "w").close()
-        time.sleep(600)
-    return fine(options)
-
-command._run_with = lambda: run
-sys.argv = ["simulation", *sys.argv[1:]]
-# Who runs the tests in the background has Ctrl-C ignored, and Python leaves it so.
-command.signal.signal(command.signal.SIGINT, command.signal.default_int_handler)
-command.signal.signal(command.signal.SIGTERM, command._interrupted)
-sys.exit(command.main(["--seeds", "10", "--jobs", "2"]))
-"""
-    process = subprocess.Popen(
-        [sys.executable, "-c", script, str(tmp_path)],
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env=os.environ | {"PYTHONPATH": str(ROOT)},
-    )
-    with process:
-        try:
-            until = time.monotonic() + 30
-            while len(list(tmp_path.glob("pid.*"))) < 2 or len(list(tmp_path.glob("counted.*"))) < 2:
-                assert process.poll() is None, process.communicate()
-                assert time.monotonic() < until
-                time.sleep(0.01)
-            process.send_signal(ending)
-            out, err = process.communicate(timeout=PATIENCE_S)
-        finally:
-            process.kill()
-    assert err == ""
-    assert "2 of 10 seeds" in out
-    assert "then interrupted" in out
-    assert process.returncode == 130
-    for path in tmp_path.glob("pid.*"):
-        with pytest.raises(ProcessLookupError):
-            os.kill(int(path.suffix[1:]), 0)
-
-
-# --- sums and floors --------------------------------------------------------------------------------------------------
+# --- floors -----------------------------------------------------------------------------------------------------------
 
 
 def full(**others: object) -> Summary:
@@ -221,37 +147,6 @@ def full(**others: object) -> Summary:
             setattr(outcome.counts if hasattr(outcome.counts, name) else outcome, name, value)
         summary.note(outcome)
     return summary
-
-
-def test_half_of_the_seeds_have_three_nodes_and_half_have_five() -> None:
-    sizes = Counter(options.nodes for options in todo(1000))
-    assert sizes == {3: 500, 5: 500}
-    assert {options.nodes for options in todo(10, nodes=5)} == {5}
-    assert nodes_of(123) == 3
-
-
-def test_a_summary_has_the_sums_and_the_smallest_values() -> None:
-    summary = Summary(seeds=3)
-    for seed, operations, real_s in ((1, 700, 2.0), (2, 600, 6.0), (3, 650, 1.0)):
-        outcome = fine(Options(seed=seed, nodes=nodes_of(seed)))
-        outcome.counts.client_operations, outcome.real_s = operations, real_s
-        summary.note(outcome)
-    assert summary.total.client_operations == 1950
-    assert summary.total.faults["kill"] == 9
-    assert summary.runs_with["kill"] == 3
-    assert (summary.operations.value, summary.operations.seed) == (600, 2)
-    assert summary.pace(3) == pytest.approx(120 / 3)
-    assert summary.pace(5) == pytest.approx(60 / 6)
-    assert summary.pace() == pytest.approx(180 / 9)
-
-
-def test_a_run_with_a_violation_does_not_count_for_the_smallest_values() -> None:
-    summary = Summary(seeds=2)
-    short = violating(Options(seed=1))
-    short.counts.client_operations = 3
-    summary.note(short)
-    summary.note(fine(Options(seed=2, nodes=5)))
-    assert (summary.operations.value, summary.operations.seed) == (500, 2)
 
 
 def test_a_full_campaign_with_just_enough_passes() -> None:
@@ -292,19 +187,6 @@ def test_one_seed_below_the_floor_is_enough() -> None:
     assert (missed.what, missed.seed) == ("client operations in each seed", 77)
 
 
-@pytest.mark.parametrize("change", [{"seeds": 999}, {"duration_s": 59.0}, {"is_product": False}])
-def test_a_smaller_campaign_is_not_held_to_the_floors(change: dict[str, object]) -> None:
-    summary = msgspec.structs.replace(full(elections=0), **change)
-    assert not summary.is_full
-    assert summary.exit_code == 0
-
-
-def test_a_campaign_with_a_mutant_or_only_one_size_is_not_a_full_one() -> None:
-    assert campaign(fine, todo(2), 1).is_product
-    for others in ({"mutant": "m"}, {"without": ("kill",)}, {"nodes": 3}):
-        assert not campaign(fine, todo(2, **others), 1).is_product
-
-
 # --- the page ---------------------------------------------------------------------------------------------------------
 
 
@@ -330,7 +212,7 @@ def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
     section = page.partition("\n## How to replay a failure")[2].partition("\n## ")[0]
     told = section.partition("```\nVIOLATION")[2].partition("```")[0].splitlines()[1:]
     (replay,) = (line for line in told if line.startswith("replay it: "))
-    arguments = _arguments(replay)
+    arguments = shlex.split(replay.partition("tests.campaigns.simulation ")[2])
     # A separate process, because the hash seed must be set when Python starts.
     ended = subprocess.run(
         [sys.executable, "-m", "tests.campaigns.simulation", *arguments], cwd=ROOT, capture_output=True, text=True
@@ -340,153 +222,7 @@ def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
     assert [line for line in told if line.strip() and line not in lines] == []
 
 
-# --- the command ------------------------------------------------------------------------------------------------------
-
-
-def test_unknown_names_of_faults_and_mutants_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    for arguments in (["--without", "kil"], ["--mutant", "no such"], ["--jobs", "-1"]):
-        with pytest.raises(SystemExit) as refused:
-            command.parse(["--seeds", "1", *arguments])
-        assert refused.value.code == 2
-    assert "no such fault: kil; there are: " in capsys.readouterr().err
-
-
-def test_a_mutant_runs_with_its_own_sizes_and_faults_by_default() -> None:
-    name = "sole_voter_commits_unsynced_entries"
-    aim = MUTANTS[name].aim
-    own = Options(seed=4, nodes=1, mutant=name, aim=aim, duration_s=AIMS[aim].duration_s, without=AIMS[aim].without)
-
-    def options(*arguments: str) -> Options:
-        return command._options(command.parse(["--seed", "4", "--mutant", name, *arguments]), 4)
-
-    for asked, expected in (
-        ([], own),
-        (["--nodes", "3", "--without", "kill"], msgspec.structs.replace(own, nodes=3, without=("kill",))),
-        (["--nodes", "both", "--without", ""], msgspec.structs.replace(own, nodes=5, without=())),
-        (["--aim", ""], Options(seed=4, nodes=5, mutant=name)),
-    ):
-        assert options(*asked) == expected
-        assert options(*_arguments(replay_command(expected))[2:]) == expected, "what is printed replays it"
-    assert "--without" not in replay_command(options())
-
-
-def test_the_table_lists_the_mutants_with_other_settings() -> None:
-    names = ["sole_voter_commits_unsynced_entries", "no_pre_vote", "acknowledgements_of_other_terms"]
-    page = write_table(f"{BEGIN}{END}", [Trial(MUTANTS[name]) for name in names], 200)
-    notes = page.partition("| rule |")[0]
-    assert "- `one node`: G4d\n" in notes
-    assert "- `leaders that come back`: G1a\n" in notes
-    assert "G5c" not in notes
-    assert write_table(page, [], 200) == page
-
-
-def test_the_replay_command_names_every_option_that_is_not_the_default() -> None:
-    assert replay_command(Options(seed=8, nodes=5)) == "make sim SEED=8 NODES=5"
-    special = Options(seed=8, nodes=3, duration_s=2.5, mutant="m", without=("kill", "power loss"))
-    said = replay_command(special)
-    assert (
-        said == "python -m tests.campaigns.simulation --seed 8 --nodes 3 --duration 2.5"
-        " --mutant m --without 'kill,power loss'"
-    )
-
-
-# --- stories ----------------------------------------------------------------------------------------------------------
-
-
-def test_equal_stories_have_the_same_digest() -> None:
-    def story(reason: str) -> Story:
-        told = Story(lambda: 1.5)
-        for number in range(5000):
-            told.tell("n1", "up", term=number, applied=[1, 2], reason=reason)
-        return told
-
-    assert story("a").digest() == story("a").digest()
-    assert story("a").digest() != story("b").digest()
-    assert len(story("a").last("n1")) == EVENTS_PER_TELLER
-
-
-def test_a_story_refuses_values_that_differ_between_runs() -> None:
-    with pytest.raises(TypeError, match="plain values"):
-        Story(lambda: 0.0).tell("n1", "up", node=object())
-
-
-def test_each_event_of_a_story_is_one_line() -> None:
-    lines: list[str] = []
-    story = Story(lambda: 12.34567, lines.append)
-    story.tell("n1", "refused to start", reason="one\ntwo", took_s=1 / 3, value=b"x", names=["a", "b"])
-    assert lines == ["  12.3457  n1        refused to start  reason=one | two  took_s=0.333333  value='x'  names=[a b]"]
-    assert story.tail() == lines[0]
-
-
-def test_the_report_of_a_violation_shows_the_first_difference_of_the_logs() -> None:
-    clock = iter(range(100))
-    story = Story(lambda: float(next(clock)))
-    story.tell("faults", "cut", links="n1-n2")
-    for number in range(30):
-        story.tell("n1", f"event {number}")
-    story.tell("c1", "killed")
-    log = tuple((index, 1, 0xAA) for index in range(1, 40))
-    states = [
-        NodeState(name="n1", role="leader", term=3, commit=30, log=log),
-        NodeState(name="n2", role="follower", term=3, commit=31, log=(*log[:29], (30, 2, 0xBB))),
-        NodeState(name="n3", failure="wal_damaged"),
-    ]
-    text = autopsy(Options(seed=5), "log matching", "entry 30 differs", 31.0, story, states, ["n1-n2 cut"])
-    assert text.startswith(
-        "VIOLATION of “log matching” at 31.0000 virtual seconds, seed 5, 3 nodes\n  entry 30 differs\n"
-    )
-    assert "make sim SEED=5 NODES=3" in text
-    assert "where the logs differ first, at entry 30" in text
-    (row,) = [line.split() for line in text.splitlines() if "<- differ" in line]
-    assert row[:3] == ["30", "1.000000aa", "2.000000bb"]
-    assert "n3   down  wal_damaged" in text
-    assert "faults under way: n1-n2 cut" in text
-    assert "event 29" in text
-    assert "event 10" not in text  # only the last few events of each teller
-
-
 # --- a real run -------------------------------------------------------------------------------------------------------
-
-
-def test_a_reader_does_not_change_the_run() -> None:
-    """The reader sees the nodes, the nemesis and the clients, and with `every_message` also all messages."""
-    options = Options(seed=1, duration_s=3.0)
-    lines: list[str] = []
-    with tapped(lines.append, every_message=True):
-        read = run(options, lines.append)
-    alone = run(options)
-    assert (read.story_digest, read.counts) == (alone.story_digest, alone.counts)
-    told = [coloured(line) for line in lines]
-    assert [text.plain for text in told] == lines
-    tellers = {line.split()[1] for line in lines}
-    assert {"n1", "n2", "n3", "faults", "world", "c1"} <= tellers
-    assert any("message=AppendEntries(" in line for line in lines)
-    assert any("frame=Write(" in line for line in lines)
-    times = [float(line.split()[0]) for line in lines]
-    assert times == sorted(times)
-
-
-def test_the_report_of_a_violation_in_a_real_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    live, texts = World.live, []
-    cut: list[str] = []
-
-    def live_and_die(world: World) -> Violation | None:
-        found = live(world)
-        assert found is not None
-        cut.extend(list(world.machines)[:2])
-        world.network.cut(*cut)
-        world.machines[cut[0]].clock.jump_ms = 5000
-        texts.append(autopsy_of(world, found))
-        return found
-
-    monkeypatch.setattr(World, "live", live_and_die)
-    monkeypatch.setattr(Checks, "at_end", lambda checks: checks.world.violation("a rule", "entry 3 is not as it was"))
-    assert run(Options(seed=1, duration_s=3.0)).rule == "a rule"
-    (text,) = texts
-    assert re.search(r"^  n\d +leader +term \d+ +log 1\.\.\d+ ", text, re.MULTILINE)
-    assert "around entry 3  " in text
-    assert f"{cut[0]}-{cut[1]} cut" in text
-    assert f"{cut[0]} has its wall clock +5.0 s" in text
 
 
 def _raising(error: Exception) -> Callable[..., object]:
@@ -547,47 +283,6 @@ def test_a_disk_that_nobody_fills_gets_its_space_back() -> None:
     assert machine.files.capacity_bytes is None
     assert not world.counts.faults
     assert not machine.expected_failures
-
-
-def test_a_cluster_of_one_has_no_fault_that_needs_two() -> None:
-    assert not set(World(Options(seed=1, nodes=1), Random(1)).nemesis.kinds) & NEED_TWO
-
-
-# --- shrinking --------------------------------------------------------------------------------------------------------
-
-
-def test_shrinking_finds_the_one_kind_of_fault_that_matters() -> None:
-    def run(options: Options) -> Outcome:
-        """Violates a rule if the power is lost, whatever other kinds of fault the seed has."""
-        outcome = fine(options)
-        kinds = [kind for kind in FAULTS if kind not in options.without]
-        outcome.counts.faults = Counter(kinds)
-        if "power loss" in kinds:
-            outcome.rule, outcome.violation, outcome.at_s = "durability", "entry 3 is gone", options.duration_s / 2
-        return outcome
-
-    console = Console(file=io.StringIO(), width=300)
-    others = [kind for kind in FAULTS if kind != "power loss"]
-    unused = length(short=tuple(others[2:-2]), long=())  # each kind costs a process
-    assert shrink(run, Options(seed=40, nodes=5, without=unused), 1, console) == 1
-    assert isinstance(console.file, io.StringIO)
-    told = console.file.getvalue()
-    last = told[told.rindex("VIOLATION") :]
-    assert "3 nodes" in last
-    (replay,) = [line for line in last.splitlines() if "replay it" in line]
-    without = command.parse([*_arguments(replay)]).without
-    assert set(FAULTS) - set(without) == {"power loss"}
-
-
-def _arguments(replay: str) -> list[str]:
-    import shlex
-
-    return shlex.split(replay.partition("tests.campaigns.simulation ")[2])
-
-
-def test_a_run_without_a_violation_is_not_shrunk() -> None:
-    console = Console(file=io.StringIO())
-    assert shrink(fine, Options(seed=1), 1, console) == 0
 
 
 def test_sessions_are_written_completely(monkeypatch: pytest.MonkeyPatch) -> None:

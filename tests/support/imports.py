@@ -20,14 +20,14 @@ def name_of(path: Path) -> str:
 
 
 @functools.cache
-def imports(path: Path, with_types: bool = False, root: Path | None = None) -> tuple[str, ...]:
+def imports(path: Path, with_types: bool = False) -> tuple[str, ...]:
     """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`.
     `with_types` adds the imports under `if TYPE_CHECKING`."""
-    return tuple(_imports(path, with_types, root or ROOT))
+    return tuple(_imports(path, with_types))
 
 
-def _imports(path: Path, with_types: bool, root: Path) -> Iterator[str]:
-    package = path.relative_to(root).parent.parts
+def _imports(path: Path, with_types: bool) -> Iterator[str]:
+    package = path.relative_to(ROOT).parent.parts
     source = path.read_text(encoding="utf-8")
     tree = ast.parse(source, str(path))
     for node in _statements(tree, with_types):

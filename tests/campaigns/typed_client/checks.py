@@ -21,7 +21,7 @@ from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerP
 from tests.support.shop.shop import PASSWORD
 
 HERE = Path(__file__).parent
-BUILD = HERE.parents[2] / "build" / "typed-client"  # the line of `make verify` installs the packages here
+BUILD = HERE.parents[2] / "build" / "typed-client"  # `make verify` installs the packages here
 PAGE = '<script type="importmap">{"imports": {"openapi-fetch": "/node_modules/openapi-fetch/dist/index.mjs"}}</script>'
 BUY = "async given => (await import('/sale.js')).buy(...given)"
 READ = "url => fetch(url).then(() => 'read', () => 'blocked')"

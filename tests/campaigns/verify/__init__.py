@@ -1,8 +1,8 @@
-"""`make verify`: runs every campaign and outside suite, and writes the results into docs/verified.md.
+"""`make verify`: runs campaigns with fresh seeds, and appends each result to an untracked history.
 
-`lines.py` has the table of all lines. `code.py` says which code a line tests, `page.py` reads and writes the page,
-`runner.py` runs a line, and `keeper.py` makes sure that none of its processes stays.
+`campaigns.py` lists the campaigns and their groups. `runner.py` runs them, and `keeper.py` ends all their processes.
+`history.py` stores the results, and `page.py` turns them into docs/verified.md for a release.
 """
 
-# The exit code of a command that could not try what it should. Automake and Meson use it for a skipped test.
+# The exit code of a command that could not test anything. Automake and Meson use it for a skipped test.
 NOT_RUN = 77

@@ -1,59 +1,70 @@
-"""Runs every campaign and outside suite that has no current proof, and writes the results into docs/verified.md.
+"""Runs campaigns, and appends each result to .verify/history.jsonl.
 
 `make verify NAME=sim SIZE=50 SEED=7 OPTIONS='--nodes 5'` passes these as arguments.
-Exit code: 0: all have passed; 1: one has failed; 77: none has failed, but one was not run; 130: interrupted.
+Exit code: 0: all passed; 1: one failed; 77: none failed, but one could not run; 130: interrupted.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import signal
 import sys
 
 from tests.campaigns.verify import page
-from tests.campaigns.verify.lines import LINES
-from tests.campaigns.verify.runner import Run, verify
+from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS, select
+from tests.campaigns.verify.runner import Choices, verify
 from tests.support.imports import ROOT
 
 
-def parse(arguments: list[str]) -> Run | None:
-    """Return what to run, or None if only the page is to be refreshed. If an argument is wrong, exit with 2."""
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.campaigns.verify",
-        description=__doc__,
-        epilog="\n".join(f"{line.name:17} {line.minutes:2} min  {line.command}" for line in LINES),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="run these lines, also if they have a current proof")
-    parser.add_argument("--size", type=float, help="in the unit of the line: seeds, minutes, jobs …")
-    parser.add_argument("--seed", type=int, default=1, help="for the lines that have one (default: 1)")
-    parser.add_argument("--options", default="", help="further options for the command of the line")
-    parser.add_argument("--refresh", action="store_true", help="run nothing; only mark the lines that are not current")
-    given = parser.parse_args(arguments)
-    if given.refresh:
-        return None
-    sizes = {line.name: line.size for line in LINES}
-    if unknown := [name for name in given.names if name not in sizes]:
-        parser.error(f"no such line: {', '.join(unknown)}; there are: {', '.join(sizes)}")
-    if (given.size is not None or given.options) and len(given.names) != 1:
-        parser.error("a size or options need the name of one line")
-    if given.size is not None and not (given.size > 0 and sizes[given.names[0]]):
-        parser.error(f"the size must be above 0, and the line one of: {', '.join(filter(sizes.get, sizes))}")
-    return Run(given.names, given.size, given.seed, given.options)
+def _overview() -> str:
+    lines = []
+    for name, group in GROUPS.items():
+        lines.append(f"\n{name} (about {sum(campaign.minutes for campaign in group)} min)")
+        for campaign in group:
+            size = f"  SIZE={campaign.size} ({campaign.unit})" if campaign.size else ""
+            lines.append(f"  {campaign.name:17}{campaign.minutes:2} min{size}")
+    return "groups and their campaigns:\n" + "\n".join(lines)
 
 
 def main(arguments: list[str]) -> int:
-    run = parse(arguments)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.verify",
+        description=__doc__,
+        epilog=_overview(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="campaigns or groups (default: all)")
+    parser.add_argument("--size", type=float, help="in the unit of the campaign")
+    parser.add_argument("--seed", type=int, help="replay this seed (default: a random one)")
+    parser.add_argument("--options", default="", help="further options for the campaign's command")
+    report = parser.add_mutually_exclusive_group()
+    report.add_argument("--results", action="store_true", help="run nothing; print the latest results and all failures")
+    report.add_argument("--write-page", action="store_true", help=f"run nothing; write them to {page.PAGE}")
+    given = parser.parse_args(arguments)
+    if given.results or given.write_page:
+        if given.names:
+            parser.error("the results always cover all campaigns: leave out the names")
+        text = page.render(ROOT, select(GROUPS))
+        if given.write_page:
+            (ROOT / page.PAGE).write_text(text, encoding="utf-8")
+        print(f"Wrote {page.PAGE}" if given.write_page else text)
+        return 0
     try:
-        code = 0 if run is None else verify(ROOT, LINES, run)
-    except KeyboardInterrupt:
-        print("Interrupted. `make verify` goes on with the lines that have no current proof")
-        return 130
-    proofs = sum(row.is_proof for row in page.update(ROOT, LINES, {}).values())
-    print(f"{page.PAGE}: {proofs} of {len(LINES)} lines of `make verify` have passed with this code")
-    return code
+        campaigns = select(given.names or GROUPS)
+    except KeyError as error:
+        parser.error(f"{error} is neither a group ({', '.join(GROUPS)}) nor a campaign ({', '.join(CAMPAIGNS)})")
+    if (given.size is not None or given.options) and len(campaigns) != 1:
+        parser.error("a size or options need the name of a single campaign")
+    if given.size is not None and not campaigns[0].size:
+        parser.error(f"{campaigns[0].name} has only one size")
+    if given.size is not None and not 0 < given.size < math.inf:
+        parser.error("the size must be a number above 0")
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
+    return verify(ROOT, campaigns, Choices(given.size, given.seed, given.options))
 
 
 if __name__ == "__main__":

@@ -1,78 +1,79 @@
-"""Reads and writes the table of docs/verified.md. The page is the only record of the runs."""
+"""Turns the history into docs/verified.md."""
 
 from __future__ import annotations
 
-import fcntl
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from tests.campaigns.verify.code import Checkout
-from tests.campaigns.verify.lines import Line
+import kvstore
+from tests.campaigns.verify import history
+from tests.campaigns.verify.campaigns import Campaign
+from tests.campaigns.verify.history import Run, git
 
-PAGE: Final = "docs/verified.md"
-FOLDER: Final = "build/verify"  # logs and locks
-PASSED, PARTIAL, FAILED, NOT_RUN = "passed", "only a part passed", "**FAILED**", "not run"
-_HEAD: Final = "| line | result | current | size | commit | date (UTC) | took | code |\n" + "|---" * 8 + "|\n"
-
-
-class Row(NamedTuple):
-    """The last run of a line, as the cells of the table."""
-
-    result: str = f"{NOT_RUN}: never started"
-    current: str = ""  # "yes" if the code of the line still has the digest
-    size: str = ""
-    commit: str = ""
-    date: str = ""
-    took: str = ""
-    digest: str = ""  # of the code that was tested; empty if there is none, or if it changed during the run
-
-    @property
-    def is_proof(self) -> bool:
-        """True if a full run has passed with the present code."""
-        return (self.result, self.current) == (PASSED, "yes")
+PAGE: Final = Path("docs/verified.md")
+_COLUMNS: Final = ("campaign", "result", "commit", "date (UTC)", "size", "seed", "duration")
 
 
-def update(root: Path, lines: Sequence[Line], new: dict[str, Row]) -> dict[str, Row]:
-    """Enter the new rows, and set the column `current` of all. Return the rows by the name of their line.
+def render(root: Path, campaigns: Sequence[Campaign]) -> str:
+    """Return the page: the latest result of each campaign, and all failures since the previous release."""
+    runs, units = history.read(root), {campaign.name: campaign.unit for campaign in campaigns}
+    since, released = _previous_release(root)
+    recent = [run for run in runs if run.date >= released and run.result in ("passed", "failed")]
+    failures = [run for run in recent if run.result == "failed"]
+    latest = []
+    for name in units:
+        run = max((run for run in reversed(runs) if run.campaign == name), key=_significance, default=None)
+        cells = [f"`{name}`", "not run", *[""] * 5] if run is None else _cells(run, units[name])
+        failed, total = (sum(run.campaign == name for run in some) for some in (failures, recent))
+        latest.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
+    failed_rows = [[*_cells(run, units.get(run.campaign, "")), f"`{run.replay}`"] for run in failures]
+    return f"""# Campaign results
 
-    A run that proves less (a partial run, or none) replaces neither a current proof nor a current failure.
-    """
-    with locked(root, "page"):
-        page = root / PAGE
-        before = page.read_text(encoding="utf-8")
-        text, _, table = before.partition(_HEAD)
-        cells = [[cell.strip() for cell in row.split("|")[1:-1]] for row in table.splitlines() if row]
-        old = {name.strip("`"): Row(*rest) for name, *rest in cells}
-        checkout, rows = Checkout(root), {}
-        for line in lines:
-            row = _judged(old.get(line.name, Row()), line, checkout)
-            if (newer := new.get(line.name)) and (_decides(newer) or not (_decides(row) and row.current == "yes")):
-                row = _judged(newer, line, checkout)
-            rows[line.name] = row
-        after = text + _HEAD + "".join(f"| `{name}` | {' | '.join(row)} |\n" for name, row in rows.items())
-        if after != before:
-            whole = root / FOLDER / "page.md"  # a kill must not leave half a page
-            whole.write_text(after, encoding="utf-8")
-            whole.replace(page)
-        return rows
+`.venv/bin/python -m tests.campaigns.verify --write-page` generates this page for each release, from the history of
+`make verify`. [testing.md](develop/testing.md#campaigns) describes the campaigns.
 
+## Latest results
 
-def _decides(row: Row) -> bool:
-    return row.result.startswith((PASSED, FAILED))
+A result applies to the commit beside it. The last column counts the failed runs since {since}.
 
+{_table((*_COLUMNS, "failed runs"), latest)}
 
-def _judged(row: Row, line: Line, checkout: Checkout) -> Row:
-    if row.result.startswith(NOT_RUN):
-        return row
-    return row._replace(current="yes" if row.digest == checkout.code_of(line).digest else "**no**")
+## Failures since {since}
+
+{_table((*_COLUMNS, "replay on that commit"), failed_rows) if failures else "None."}
+"""
 
 
-@contextmanager
-def locked(root: Path, name: str, *, waits: bool = True) -> Iterator[None]:
-    """Hold the lock of this name in the checkout. Unless it `waits`, raise `BlockingIOError` if another has it."""
-    (root / FOLDER).mkdir(parents=True, exist_ok=True)
-    with (root / FOLDER / f"{name}.lock").open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
-        yield
+def _previous_release(root: Path) -> tuple[str, datetime]:
+    """Return a name for the previous release, and the date of its commit. Without a tag, the whole history counts."""
+    tags = git(root, "tag", "--list", "v[0-9]*", "--merged", "HEAD", "--sort=-version:refname").split()
+    for tag in tags:
+        if tag != f"v{kvstore.__version__}":
+            return f"release {tag[1:]}", datetime.fromisoformat(git(root, "log", "-1", "--format=%cI", tag, "--"))
+    return "the history began", datetime.min.replace(tzinfo=UTC)
+
+
+def _significance(run: Run) -> int:
+    """Rank runs, so that a partial or unfinished one hides neither a full run nor a failure."""
+    return {"failed": 2, "passed": 2 if run.is_full else 1}.get(run.result, 0)
+
+
+def _cells(run: Run, unit: str) -> list[str]:
+    result = {"failed": "**failed**", "passed": "passed" if run.is_full else "a partial run passed"}
+    # The options themselves stay in the history, because they may contain a private path.
+    size = ["" if run.size is None else f"{run.size:,.15g} {unit}".strip(), "with options" if run.options else ""]
+    return [
+        f"`{run.campaign}`",
+        ": ".join(filter(None, (result.get(run.result, run.result), run.reason))),
+        run.commit + " with changes" * run.is_modified,
+        f"{run.date:%Y-%m-%d %H:%M}",
+        ", ".join(filter(None, size)),
+        "" if run.seed is None else str(run.seed),
+        f"{run.duration_s // 60}:{run.duration_s % 60:02}",
+    ]
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (columns, ["---"] * len(columns), *rows))

@@ -1,110 +1,136 @@
-"""Runs lines one after the other, each with a log and a time limit, and enters their results into the page."""
+"""Runs campaigns one after the other, each with a log and a time limit, and appends their results to the history."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import random
+import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.campaigns.verify import NOT_RUN, page
-from tests.campaigns.verify.code import Checkout
-from tests.campaigns.verify.lines import Line
-from tests.campaigns.verify.page import Row
+from tests.campaigns.verify import NOT_RUN, history
+from tests.campaigns.verify.campaigns import Campaign
+from tests.campaigns.verify.history import FOLDER, Result, Run, git
 
-# For a run of the usual size. A larger one gets more time, in proportion.
-LIMIT_S: Final = 30 * 60.0
-# After a stop, a campaign has this long to end its processes and remove their files.
-GRACE_S: Final = 20.0
+INTERRUPTED: Final = 130
+# Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
+_LIMIT_S: Final = 60 * 60.0
+# After an interruption, a campaign has this long to end its processes and remove their files.
+_GRACE_S: Final = 20.0
+# Two runs hardly ever share a seed, and a range of seeds that begins here still fits into 32 bits.
+_SEED_MAX: Final = 10**9
 _PROGRESS_EVERY_S: Final = 60.0
 _LINES_SHOWN: Final = 20
 
 
-class Run(NamedTuple):
-    """The choices of the caller."""
+class Choices(NamedTuple):
+    """What the caller has asked for."""
 
-    names: Sequence[str] = ()  # empty: all lines that have no current proof
     size: float | None = None  # None: that of a full run
-    seed: int = 1
-    options: str = ""  # added to the command. They may leave things out, so such a run is never a full one
-    limit_s: float = LIMIT_S
-    grace_s: float = GRACE_S
+    seed: int | None = None  # None: a random one for each campaign
+    options: str = ""  # appended to the command
 
 
-def verify(root: Path, lines: Sequence[Line], run: Run) -> int:
-    """Run the chosen lines. Return 1 if one has failed, else `NOT_RUN` if one was not run, else 0.
-
-    After `KeyboardInterrupt`, all processes have ended, and the row of the running line is as it was before.
-    """
-    by_name = {line.name: line for line in lines}
-    chosen = [by_name[name] for name in run.names or by_name]
-    results = []
-    for number, line in enumerate(chosen, 1):
-        title = f"[{number}/{len(chosen)}] {line.name}:"
-        with ExitStack() as stack:
+def verify(root: Path, campaigns: Sequence[Campaign], choices: Choices) -> int:
+    """Run the campaigns, and return the exit code: `INTERRUPTED`, 1 if one failed, `NOT_RUN` if one could not run,
+    or 0."""
+    (root / FOLDER / "failures").mkdir(parents=True, exist_ok=True)
+    names: dict[Result, list[str]] = {}
+    for place, campaign in enumerate(campaigns):
+        title = f"[{place + 1}/{len(campaigns)}] {campaign.name}:"
+        # Two runs of one campaign would share its log, and its files in build/.
+        with (root / FOLDER / f"{campaign.name}.lock").open("w") as lock:
             try:
-                stack.enter_context(page.locked(root, f"line-{line.name}", waits=False))
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                print(title, "another `make verify` is running it", flush=True)
-                results.append(page.NOT_RUN)
-                continue
-            if not run.names and page.update(root, lines, {})[line.name].is_proof:
-                print(title, "has passed with this code", flush=True)
-                continue
-            log = Path(page.FOLDER, f"{line.name}.log")
-            print(title, f"a full run takes about {line.minutes} min; the log is {log}", flush=True)
-            row = _run(root, line, run, root / log)
-            page.update(root, lines, {line.name: row})
-            if row.result.startswith(page.FAILED) and len(run.names) != 1:
-                print(*_last_lines(root / log, _LINES_SHOWN), sep="\n")
-            print(title, "; ".join(filter(None, (row.result, row.size, row.commit, row.took))), flush=True)
-            results.append(row.result.partition(":")[0])
-    return 1 if page.FAILED in results else NOT_RUN if page.NOT_RUN in results else 0
+                print(title, "not run: another `make verify` is running it", flush=True)
+                result: Result = "not run"
+            else:
+                result = _run(root, campaign, choices, title, shows_output=len(campaigns) == 1).result
+        names.setdefault(result, []).append(campaign.name)
+        if result == "interrupted":
+            print("To continue: make verify", "NAME=" + shlex.quote(" ".join(one.name for one in campaigns[place:])))
+            break
+    print("; ".join(f"{result}: {', '.join(some)}" for result, some in names.items()))
+    return INTERRUPTED if "interrupted" in names else 1 if "failed" in names else NOT_RUN if "not run" in names else 0
 
 
-def _run(root: Path, line: Line, run: Run, log: Path) -> Row:
+def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_output: bool) -> Run:
+    """Run one campaign, and record and print its result."""
+    seed = random.SystemRandom().randint(1, _SEED_MAX) if choices.seed is None else choices.seed
+    seed = seed if "{seed}" in campaign.command else None
+    size = (choices.size or campaign.size) if campaign.size else None
+    share = size / campaign.size if size else 1.0
+    command = f"{campaign.command.format(size=f'{size or 0:.15g}', seed=seed)} {choices.options}"
+    log = root / FOLDER / f"{campaign.name}.log"
     log.write_bytes(b"")
-    date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M")
-    if missing := [program for program in line.needs if not shutil.which(program)]:
-        return Row(f"{page.NOT_RUN}: {' and '.join(missing)} must be installed", date=date)
-    if line.install:
-        with page.locked(root, "install"):
-            if _execute(root, line.install, run, log) != 0:
-                return Row(f"{page.NOT_RUN}: its packages could not be installed", date=date)
-    size = line.size if run.size is None or not line.size else run.size
-    values = {"size": f"{size:.15g}", "seed": run.seed}
-    share = size / line.size if line.size else 1.0
-    checkout = Checkout(root)
-    code, began_s = checkout.code_of(line), time.monotonic()
-    limit_s = run.limit_s * max(1.0, share)
-    exit_code = _execute(root, f"{line.command.format(**values)} {run.options}", run._replace(limit_s=limit_s), log)
-    minutes, seconds = divmod(round(time.monotonic() - began_s), 60)
-    if exit_code == NOT_RUN and line.unless:
-        return Row(f"{page.NOT_RUN}: {line.unless}", date=date)
+    plan = f"a full run takes about {campaign.minutes} min; the log is {log.relative_to(root)}"
+    print(title, plan if seed is None else f"seed {seed}; {plan}", flush=True)
+
+    (commit, is_modified), date, began_s = _checkout(root), datetime.now(UTC), time.monotonic()
+    try:
+        result, reason = _attempt(root, campaign, command, log, _LIMIT_S * max(1.0, share), shows_output)
+    except KeyboardInterrupt:
+        result, reason = "interrupted", ""
+    copy = ""
+    if result in ("failed", "interrupted"):  # the next run overwrites the log
+        prefix = f"{campaign.name}-{date:%Y%m%d-%H%M}-"
+        with tempfile.NamedTemporaryFile(dir=log.parent / "failures", prefix=prefix, suffix=".log", delete=False) as to:
+            copy = str(Path(shutil.copyfile(log, to.name)).relative_to(root))
+    run = Run(
+        campaign=campaign.name, commit=commit, is_modified=is_modified or _checkout(root) != (commit, False), date=date,
+        seed=seed, size=size, options=choices.options, is_full=share >= 1.0 and not choices.options,
+        duration_s=round(time.monotonic() - began_s), result=result, reason=reason, log=copy,
+    )  # fmt: skip
+    history.append(root, run)
+
+    if result == "failed" and not shows_output:
+        print(*_last_lines(log, _LINES_SHOWN), sep="\n")
+    print(title, f"{result}: {reason}" if reason else f"{result} after {run.duration_s} s", flush=True)
+    if result == "failed":
+        options = f" OPTIONS={shlex.quote(run.options)}" if run.options else ""
+        print(f"    The log is kept in {copy}\n    To replay: {run.replay}{options}", flush=True)
+    return run
+
+
+def _checkout(root: Path) -> tuple[str, bool]:
+    """Return the current commit, and whether the files differ from it."""
+    changes = git(root, "status", "--porcelain", "--untracked-files=normal")
+    return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
+
+
+def _attempt(
+    root: Path, campaign: Campaign, command: str, log: Path, limit_s: float, shows_output: bool
+) -> tuple[Result, str]:
+    """Install what the campaign needs and run its command. Return the result, and the reason if it did not pass."""
+    if missing := [program for program in campaign.needs if not shutil.which(program)]:
+        return "not run", f"{' and '.join(missing)} must be installed"
+    if campaign.install:
+        with (root / FOLDER / "install.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if _execute(root, campaign.install, log, _LIMIT_S, shows_output) != 0:
+                return "not run", "its packages could not be installed"
+    exit_code = _execute(root, command, log, limit_s, shows_output)
     if exit_code == 0:
-        result = page.PASSED if share >= 1.0 and not run.options else page.PARTIAL
-    else:
-        result = f"{page.FAILED}: {'over the time limit' if exit_code is None else f'exit code {exit_code}'}"
-    # The options themselves stay out of the page, because they may name a path of this machine.
-    says = line.says.format(**values) + f" (a full run has {line.size})" * (share < 1.0)
-    says += ", changed by options" * bool(run.options)
-    commit, digest = checkout.commit if code.is_committed else f"{checkout.commit} with changes", code.digest
-    after = Checkout(root).code_of(line)
-    if (after.digest, after.written_ns) != (code.digest, code.written_ns):
-        commit, digest = "none: the code changed during the run", ""
-    return Row(result, "", says, commit, date, f"{minutes}:{seconds:02}", digest)
+        return "passed", ""
+    if exit_code == NOT_RUN and campaign.skip_reason:
+        return "not run", campaign.skip_reason
+    return "failed", "over the time limit" if exit_code is None else f"exit code {exit_code}"
 
 
-def _execute(root: Path, command: str, run: Run, log: Path) -> int | None:
-    """Run a shell command, and show its progress. Return its exit code, or None if its time is over."""
+def _execute(root: Path, command: str, log: Path, limit_s: float, shows_output: bool) -> int | None:
+    """Run a shell command, and show its output or its progress. Return its exit code, or None at the time limit."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"}
-    keeper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(run.grace_s), command]
+    keeper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_S), command]
     began_s = shown_s = time.monotonic()
     with log.open("a") as output, log.open(errors="replace") as written:
         written.seek(0, os.SEEK_END)
@@ -115,10 +141,10 @@ def _execute(root: Path, command: str, run: Run, log: Path) -> int | None:
         )  # fmt: skip
         assert process.stdin is not None
         try:
-            while process.returncode is None and time.monotonic() - began_s < run.limit_s:
+            while process.returncode is None and time.monotonic() - began_s < limit_s:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(0.2)
-                if len(run.names) == 1:
+                if shows_output:
                     print(written.read(), end="", flush=True)
                 elif time.monotonic() - shown_s > _PROGRESS_EVERY_S:
                     shown_s = time.monotonic()

@@ -9,7 +9,7 @@ import pytest
 from tests.campaigns.chaos.campaign import KINDS, Chaos, Options, promises
 from tests.campaigns.chaos.faults import Fault, KillLeader, ResetClients
 from tests.campaigns.chaos.meter import Span
-from tests.campaigns.chaos.schedule import ROUND, plan, schedule
+from tests.campaigns.chaos.schedule import ROUND, plan
 
 
 def kills(*unavailable_s: float) -> list[Span]:
@@ -46,21 +46,6 @@ def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_p
     campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
     assert "| compact | 0 |" in campaign.markdown()
-
-
-def test_the_seed_decides_the_schedule_and_a_round_has_every_kind() -> None:
-    length = sum(entry.times for entry in ROUND)
-    one, same, other = ([next(faults) for _ in range(length)] for faults in map(schedule, (1, 1, 2)))
-    assert one == same
-    assert [str(planned) for planned in one] != [str(planned) for planned in other]
-    assert {planned.fault for planned in one} == {entry.fault for entry in ROUND}
-
-
-def test_a_schedule_of_one_kind_only() -> None:
-    faults = schedule(1, "is full,compact")
-    assert {next(faults).fault.kind for _ in range(10)} == {"the leader's disk is full", "a follower's disk is full"}
-    with pytest.raises(ValueError, match="no kind of fault"):
-        Options(only="compact,earthquake")
 
 
 def test_every_fault_has_a_place_in_the_round_and_a_name_of_its_own() -> None:

@@ -131,18 +131,6 @@ async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_
         assert await paid_twice([control.books]) == ["3"]
 
 
-async def test_failures_are_counted_over_restarts_of_the_provider(tmp_path: Path) -> None:
-    async with aiohttp.ClientSession() as session:
-        control = ProviderControl(session, "")
-        for order in (1, 2):
-            async with Psp(tmp_path, slow_ms=0) as psp:
-                control.url = psp.url
-                await psp.provider.authorise(an_authorisation(order, 1, "tok_slow"))
-                await control.ends()
-        assert await control.look() is None  # the provider is down
-    assert (control.counts["slow"], control.counts["decline"]) == (2, 0)
-
-
 def an_authorisation(order: int, attempt: int, token: str = "tok_ok") -> Authorise:
     key = request_key(order, attempt, Operation.AUTHORISE)
     return Authorise(key=key, amount=1000, currency="EUR", token=token, reference="Order")

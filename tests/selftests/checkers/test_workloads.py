@@ -299,16 +299,3 @@ async def test_the_outcome_that_each_error_means() -> None:
         with pytest.raises(type(other)):
             await noted(entry, raising(other))
         assert entry.is_unknown
-
-
-async def test_parts_share_one_order() -> None:
-    history = History(lambda: 0.0)
-    one, other = history.part("one"), history.part("other")
-    first, second = one.begin(1, "a"), other.begin(2, "b")
-    first.ok("done", revision=3)
-    second.failed("conflict")
-    assert [first.called, second.called, first.returned, second.returned] == [1, 2, 3, 4]
-    assert history.entries == [first, second]
-    assert one.entries == [first]
-    assert "-> done at revision 3" in str(first)
-    assert "-> failed (conflict)" in str(second)

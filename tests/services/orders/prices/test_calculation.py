@@ -18,6 +18,7 @@ from tests.services.orders.prices.reference import Json
 
 CASES = json.loads(Path(__file__).with_name("quotes.json").read_text())
 QUOTES = int(os.environ.get("QUOTES", "300"))
+FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 RATES = ("0", "2.1", "5.5", "7", "9.975", "19", "20", "25.5", "100")
 
 
@@ -79,7 +80,7 @@ def test_a_known_case(case: Json) -> None:
 
 
 def test_random_quotes_follow_the_rules_and_all_parts_give_back_what_was_paid() -> None:
-    for seed in range(QUOTES):
+    for seed in range(FIRST_SEED, FIRST_SEED + QUOTES):
         random = Random(seed)
         given = random_input(random)
         (priced, lines), expected = calculated(given), reference.quote(given)

@@ -1,0 +1,137 @@
+"""The campaigns of `make verify`. To add one, put it into one of the `GROUPS`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+
+class Campaign(NamedTuple):
+    """A long test, or another project's test suite."""
+
+    name: str
+    command: str  # for `sh` in the root of the checkout, with the `python` of .venv; may contain {size} and {seed}
+    minutes: int  # approximate duration on two cores
+    size: int = 0  # of a full run; 0 if the campaign has only one size
+    unit: str = ""  # of the size
+    needs: tuple[str, ...] = ()  # programs that must be installed
+    install: str = ""  # a command that downloads its other dependencies
+    skip_reason: str = ""  # why the command may exit with `NOT_RUN`
+
+
+_RUN = "python -m tests.campaigns"
+_PYTEST = "python -m pytest -q"
+_LIBRARIES = f"{_RUN}.redis_suites.libraries"
+
+
+def _call(module: str, function: str, argument: str = "") -> str:
+    return f"python -c 'from tests.campaigns.redis_suites.{module} import {function}; {function}({argument})'"
+
+
+_PACKAGES, _BULLMQ = _call("packages", "python_with_libraries"), _call("packages", "node_with_bullmq")
+
+
+def _under_load(name: str, minutes: int, install: str, *needs: str) -> Campaign:
+    command = f"{_LIBRARIES} --kill-every 10 {name} --jobs {{size}}"
+    return Campaign(name, command, minutes, 20_000, "jobs", needs, install)
+
+
+def _timed(name: str, module: str, minutes: int, size: int) -> Campaign:
+    return Campaign(name, f"{_RUN}.{module} --minutes {{size}} --seed {{seed}}", minutes, size, "min")
+
+
+# These two test the store as well as the shop.
+_SECURITY = _timed("security", "security", 4, 1)._replace(unit="min of malformed input")
+_TEST_LONG = Campaign(
+    "test-long", "PYTEST_ADDOPTS=--hypothesis-seed={seed} LONG_TESTS=1 make test", 20, needs=("chromium",)
+)
+
+# In each group, the quick campaigns come first.
+GROUPS: Final = {
+    "store": (
+        Campaign(
+            "upgrade",
+            "rm -rf build/previous && mkdir -p build/previous"
+            " && git archive ec833804 kvstore services | tar -x -C build/previous"
+            f' && KVSTORE_PREVIOUS="$PWD/build/previous" {_PYTEST} tests/cluster/test_earlier_release.py',
+            2,
+        ),
+        Campaign(
+            "watches", f"WATCHES={{size}} {_PYTEST} tests/cluster/clients/test_many_watches.py", 2, 10_000, "watches"
+        ),
+        Campaign("hardships", f"{_RUN}.hardships --hold {{size}}", 4, 60, "s each"),
+        _SECURITY,
+        Campaign("mutants", f"{_RUN}.simulation.report.mutation_table", 7),
+        _timed("costs", "costs", 11, 10),
+        Campaign("sim", f"{_RUN}.simulation --seeds {{size}} --first {{seed}}", 22, 200, "seeds"),
+        _timed("chaos", "chaos", 22, 20),
+        _TEST_LONG,
+    ),
+    "shop": (
+        Campaign(
+            "quotes",
+            f"QUOTES={{size}} FIRST_SEED={{seed}} {_PYTEST} tests/services/orders/prices/test_calculation.py",
+            1, 10_000, "quotes",
+        ),
+        Campaign(
+            "invoices", "python -m tests.services.orders.invoices.schematron {size} {seed}", 1, 100, "sales",
+            install="make .venv/installed-for-invoices",
+        ),
+        Campaign("languages", f"{_PYTEST} tests/campaigns/languages/checks.py", 1, needs=("chromium",)),
+        Campaign(
+            "typed-client", f"{_PYTEST} tests/campaigns/typed_client/checks.py", 1, needs=("npm", "chromium"),
+            install="mkdir -p build/typed-client && cp tests/campaigns/typed_client/package.json build/typed-client"
+            " && npm install --prefix build/typed-client --no-package-lock --ignore-scripts --no-audit --no-fund",
+        ),
+        Campaign(
+            "stripe", f'STRIPE_WORLD="$PWD/build/stripe/venv" {_PYTEST} tests/campaigns/stripe_world/checks.py', 2,
+            install="make build/stripe/venv/installed",
+        ),
+        _SECURITY,
+        _timed("chaos-shop", "chaos_shop", 15, 10),
+        _timed("fuzz", "fuzz", 22, 20),
+        _TEST_LONG,
+    ),
+    "deploy": (
+        Campaign(
+            "audit", f"{_RUN}.security.packages", 1, install="make .venv/installed-to-audit",
+            skip_reason="the vulnerability database cannot be reached",
+        ),
+        Campaign("deploy-drill", f"{_RUN}.drill", 2),
+        Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
+        Campaign(
+            "one-machine", f"{_RUN}.one_machine", 12,
+            needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="it needs root",
+        ),
+    ),
+    "redis": (
+        Campaign("redis-monitoring", f"{_LIBRARIES} monitoring", 1, needs=("prometheus-redis-exporter", "redis-cli")),
+        Campaign("redis-service", f"{_RUN}.redis_suites.service --seconds {{size}}", 2, 60, "s", ("wrk",)),
+        Campaign(
+            "redis-libraries", f"{_LIBRARIES} --kill-every 10 light", 4, needs=("npm",),
+            install=f"{_PACKAGES} && {_BULLMQ}",
+        ),
+        _under_load("sidekiq-load", 3, "", "sidekiq"),
+        _under_load("bullmq-load", 5, _BULLMQ, "npm"),
+        Campaign(
+            "fakeredis", f"{_RUN}.redis_suites.upstream.fakeredis_suite", 5,
+            install=_call("upstream.fakeredis_suite", "fetch", "0"),
+        ),
+        Campaign(
+            "bullmq-speed", f"{_LIBRARIES} bullmq-speed --jobs {{size}}", 6, 20_000, "jobs", ("npm", "redis-server"),
+            _BULLMQ,
+        ),
+        _under_load("celery-load", 10, _PACKAGES),
+        Campaign(
+            "redis-suite", f"{_RUN}.redis_suites.upstream.tcl", 15, needs=("tclsh",),
+            install=_call("upstream.tcl", "fetch"),
+        ),
+        _under_load("rq-load", 18, _PACKAGES),
+    ),
+}  # fmt: skip
+CAMPAIGNS: Final = {campaign.name: campaign for group in GROUPS.values() for campaign in group}
+
+
+def select(names: Iterable[str]) -> list[Campaign]:
+    """Return the campaigns with these names or in these groups, each once. Raises `KeyError` for an unknown name."""
+    return list(dict.fromkeys(campaign for name in names for campaign in GROUPS.get(name) or [CAMPAIGNS[name]]))

@@ -1,0 +1,65 @@
+"""The history of `make verify`: one line of JSON for each run. Lines are appended, and never changed or removed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from datetime import datetime
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+# Git ignores this folder. It is outside of build/, so that `make clean` keeps it.
+FOLDER: Final = Path(".verify")
+HISTORY: Final = FOLDER / "history.jsonl"
+
+Result = Literal["passed", "failed", "interrupted", "not run"]
+
+
+class Run(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of one campaign."""
+
+    campaign: str
+    commit: str
+    is_modified: bool  # the checkout differed from the commit, when the run began or when it ended
+    date: datetime  # when it began
+    seed: int | None  # None if the campaign takes no seed
+    size: float | None  # in the campaign's unit; None if it has only one size
+    options: str  # appended to the campaign's command
+    is_full: bool  # it had at least the default size, and no options, which may leave something out
+    duration_s: int
+    result: Result
+    reason: str = ""  # why it failed or was not run
+    log: str = ""  # the copy of its output, which is kept if it failed or was interrupted
+
+    @property
+    def replay(self) -> str:
+        """The command that repeats this run, apart from its options."""
+        size = "" if self.size is None else f" SIZE={self.size:.15g}"
+        return f"make verify NAME={self.campaign}{size}" + ("" if self.seed is None else f" SEED={self.seed}")
+
+
+def append(root: Path, run: Run) -> None:
+    """Add a run. It takes a single write in append mode, so several processes can share the file."""
+    with (root / HISTORY).open("a+b") as file:
+        file.seek(0)
+        is_torn = file.read()[-1:] not in (b"", b"\n")  # by a full disk or a power cut
+        file.write(b"\n" * is_torn + msgspec.json.encode(run) + b"\n")
+
+
+def read(root: Path) -> list[Run]:
+    """Return all runs, oldest first. Exits with a message if a line is damaged, because it may record a failure."""
+    runs, path = [], root / HISTORY
+    for number, line in enumerate(path.read_bytes().splitlines() if path.exists() else [], 1):
+        try:
+            runs += [msgspec.json.decode(line, type=Run)] if line else []
+        except msgspec.DecodeError as error:
+            sys.exit(f"{HISTORY}:{number} is damaged ({error}). Repair or delete that line, then try again")
+    return sorted(runs, key=lambda run: run.date)
+
+
+def git(root: Path, *arguments: str) -> str:
+    """Return what git prints, without the final newline. Raises `CalledProcessError`."""
+    command = ["git", "--no-optional-locks", *arguments]
+    return subprocess.run(command, cwd=root, check=True, stdout=subprocess.PIPE, text=True).stdout.rstrip("\n")

@@ -1,0 +1,51 @@
+"""`make check` runs each edited test file first, however little time it has."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.verify.history import git
+from tests.support.imports import ROOT
+
+# `tests/conftest.py` knows this name as that of a slow file.
+NEAR = "tests/test_demo.py"
+# Tests in this folder are left out unless they were edited.
+EDITED = "tests/cluster/test_edited.py"
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ([], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {NEAR}::test_near"]),
+        (["--seconds", "0"], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
+        (["--modules", "0"], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
+    ],
+    ids=["default", "no time", "no modules"],
+)
+def test_a_broken_test_file_fails_the_check(tmp_path: Path, options: list[str], expected: list[str]) -> None:
+    shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
+    for name in (".gitignore", "pyproject.toml", "tests/__init__.py", "tests/affected.py", "tests/conftest.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    for name in (EDITED, "tests/repository/test_layers.py"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    (tmp_path / EDITED).write_text("def test_good(): pass\n")
+    (tmp_path / NEAR).write_text("import tests.helper\ndef test_near(): pass\n")
+    git(tmp_path, "init", "-q")
+    git(tmp_path, "add", "-A")
+    git(tmp_path, "-c", "user.name=A", "-c", "user.email=a@example.com", "commit", "-qm.", "--no-gpg-sign")
+
+    (tmp_path / "tests/helper.py").touch()
+    (tmp_path / EDITED).write_text("def test_broken(): assert False\ndef test_good(): pass\n")
+    command = ["env", "PYTEST_ADDOPTS=-vv", sys.executable, "-m", "tests.affected", *options]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    ran = re.findall(r"^(\S+::\w+)\S* (PASSED|FAILED)", ended.stdout, re.MULTILINE)
+    assert [f"{outcome} {test}" for test, outcome in ran] == expected, ended.stdout + ended.stderr
+    assert ended.returncode == 1

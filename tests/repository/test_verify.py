@@ -1,0 +1,82 @@
+"""`make verify` records every run, and no later run hides a failure."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.campaigns.verify import NOT_RUN, history, page
+from tests.campaigns.verify.campaigns import CAMPAIGNS, Campaign
+from tests.campaigns.verify.history import git
+from tests.campaigns.verify.runner import Choices, verify
+from tests.support.imports import ROOT
+
+FLAKY = Campaign("flaky", "echo seed {seed}, size {size}; test -e .verify/fixed", 1, 10, "things")
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    git(tmp_path, "init", "-q")
+    (tmp_path / ".gitignore").write_text((ROOT / ".gitignore").read_text())
+    commit(tmp_path)
+    return tmp_path
+
+
+def commit(root: Path) -> None:
+    git(root, "add", "-A")
+    git(root, "-c", "user.name=A", "-c", "user.email=a@example.com", "commit", "-qm.", "--no-gpg-sign", "--allow-empty")
+
+
+def rows(root: Path) -> list[list[str]]:
+    """Return the cells of the latest result, followed by those of each failure."""
+    return [row.split(" | ") for row in re.findall(r"^\| `flaky` \| (.*) \|$", page.render(root, [FLAKY]), re.M)]
+
+
+def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert verify(root, [FLAKY], Choices()) == 1
+    (root / ".verify/fixed").touch()
+    assert verify(root, [FLAKY], Choices()) == 0
+    assert git(root, "status", "--porcelain") == ""
+
+    failure, success = history.read(root)
+    assert failure.seed != success.seed
+    assert f"seed {failure.seed}, size 10\n" in (root / failure.log).read_text()
+    replay = f"make verify NAME={FLAKY.name} SIZE=10 SEED={failure.seed}"
+    head = git(root, "rev-parse", "--short=8", "HEAD")
+    assert replay in capsys.readouterr().out
+    assert [(row[0], row[1], row[4], row[-1]) for row in rows(root)] == [
+        ("passed", head, str(success.seed), "**1** of 2"),
+        ("**failed**: exit code 1", head, str(failure.seed), f"`{replay}`"),
+    ]
+
+
+def test_a_partial_or_skipped_run_does_not_replace_a_failure(root: Path) -> None:
+    (root / "uncommitted").touch()
+    verify(root, [FLAKY], Choices(seed=7))
+    (root / ".verify/fixed").touch()
+    assert verify(root, [FLAKY], Choices(size=1)) == verify(root, [FLAKY], Choices(options="# fewer faults")) == 0
+    assert verify(root, [FLAKY._replace(needs=("no-such-program",))], Choices()) == NOT_RUN
+    result, tested, _, _, seed, _, failed_runs = rows(root)[0]
+    assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
+    assert tested.endswith(" with changes")
+
+
+def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    verify(root, [FLAKY], Choices())
+    monkeypatch.setenv("GIT_COMMITTER_DATE", "2090-01-01T00:00:00Z")
+    commit(root)
+    git(root, "tag", "--no-sign", f"v{kvstore.__version__}")
+    assert len(rows(root)) == 2
+    monkeypatch.setattr(kvstore, "__version__", "99.0.0")
+    assert [row[-1] for row in rows(root)] == ["0 of 0"]
+
+
+def test_each_campaign_names_a_module_that_exists() -> None:
+    for campaign in CAMPAIGNS.values():
+        assert ("{size}" in campaign.command) == bool(campaign.size) == bool(campaign.unit), campaign.name
+        for name in re.findall(r"\btests[./][\w./]+", campaign.command):
+            path = ROOT / name.removesuffix(".py").replace(".", "/")
+            assert path.with_suffix(".py").exists() or (path / "__main__.py").exists(), campaign.name
