@@ -52,6 +52,17 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A node cannot catch up ({{ $labels.alarm }}). `kvstore status` names it"
+      - alert: KvstoreNodeStalled
+        expr: kvstore_alarm{alarm=~"disk_stalled|follower_stalled"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "A node makes no progress ({{ $labels.alarm }}). `kvstore health` names it"
+      - alert: KvstoreDamage
+        expr: kvstore_alarm{alarm=~"state_damaged|entries_lost|replicas_differ"} == 1
+        labels: {severity: page}
+        annotations:
+          summary: "Data on a node was damaged or lost ({{ $labels.alarm }}). `kvstore health` says what to do"
       - alert: KvstoreWritesWait
         expr: min_over_time(kvstore_waiting{queue="writes"}[5m]) > 10000
         labels: {severity: page}

@@ -10,8 +10,9 @@ import msgspec
 
 from kvstore.cli.shared.options import Connection, NodeName, connection_options, output_option
 from kvstore.cli.shared.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
-from kvstore.client.admin.members import member_status, newest_status, probe_quorum
+from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_quorum
 from kvstore.client.client import Client
+from kvstore.protocol import alarms
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import Member, NodeStatus
 
@@ -78,22 +79,34 @@ def health(output: str, connection: Connection) -> int:
       kvstore health
       kvstore health --timeout 60            wait for a cluster that is starting
 
-    If a majority responds and the cluster accepts writes, the exit code is 0, even if a node is down or behind. The
-    output names such nodes. Otherwise the exit code is 3, after --timeout seconds.
+    It commits a write that changes no record. If that succeeds, the exit code is 0, even if a node is down, behind,
+    stalled or damaged: the output names such nodes, and all alarms about replicas. Otherwise the exit code is 3, after
+    --timeout seconds.
     """
 
     async def look(client: Client) -> tuple[str, Responses]:
+        why_not = ""
         try:
-            await probe_quorum(client)
+            await probe_commit(client)
+        except KvError as error:
+            why_not = f"no write commits: {error}"
+        try:
             nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
-            return str(error), []
-        return await _why_unusable(client, nodes), nodes
+            return why_not or str(error), []
+        return (f"{why_not}; {_who_responds(nodes)}" if why_not else await _why_unusable(client, nodes)), nodes
 
     why_not, nodes = connection.call(look)
-    text = f"not healthy: {why_not}" if why_not else f"healthy: {_who_responds(nodes)}"
-    print_result(output, {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes)}, text)
+    raised = [alarm for alarm in _alarms(nodes) if alarm.partition(":")[0] in alarms.ADVICE]
+    lines = [f"not healthy: {why_not}" if why_not else f"healthy: {_who_responds(nodes)}"]
+    lines += [f"alarm {alarm}: {alarms.ADVICE[alarm.partition(':')[0]]}" for alarm in raised]
+    result = {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes), "alarms": _alarms(nodes)}
+    print_result(output, result, "\n".join(lines))
     return UNAVAILABLE if why_not else 0
+
+
+def _alarms(nodes: Responses) -> list[str]:
+    return sorted({alarm for _, response in nodes if not isinstance(response, KvError) for alarm in response.alarms})
 
 
 async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
@@ -138,6 +151,8 @@ def _problems(nodes: Responses) -> dict[str, str]:
         if isinstance(response, KvError):
             return response.message
         is_cut_off = has_leader and not response.leader
+        if f"{alarms.DISK_STALLED}:{response.name}" in response.alarms:
+            return response.storage_error or "its disk is stalled"
         return response.storage_error or response.behind or ("it knows no leader" if is_cut_off else "")
 
     return {member.name: why for member, response in nodes if (why := problem(response))}
@@ -154,16 +169,18 @@ async def _why_unusable(client: Client, nodes: Responses) -> str:
     failed = sorted(voters & {response.name for response in responses if response.storage_error})
     if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
         return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
-    # A cluster without a backup still serves. A probe that failed for it would turn a risk into an outage.
-    alarms = {alarm for response in responses for alarm in response.alarms if not alarm.startswith("backup_")}
-    what = "it accepts no writes that need space" if "quota" in alarms else "a node cannot catch up"
-    return f"{what} (alarm: {', '.join(sorted(alarms))})" if alarms else ""
+    # With any other alarm, the cluster still serves. A probe that failed for it would turn a risk into an outage.
+    raised = [one for one in _alarms(nodes) if one.startswith(("quota", alarms.TOO_SLOW, alarms.SNAPSHOT_FAILED))]
+    what = "it accepts no writes that need space" if "quota" in raised else "a node cannot catch up"
+    return f"{what} (alarm: {', '.join(raised)})" if raised else ""
 
 
 def _who_responds(nodes: Responses) -> str:
     problems = _problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
-    silent = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
+    # A node that refuses requests because of its storage, as during a repair, has a reason that is worth showing.
+    failed = [(member, response) for member, response in nodes if isinstance(response, KvError)]
+    silent = [member.name for member, error in failed if member.voter and error.code != "storage_failed"]
     working = [name for name in voters if name not in problems]
     text = f"{len(working)} of {len(voters)} voters respond"
     text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
@@ -332,9 +349,8 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
 
 def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
     if isinstance(response, KvError):
-        what, note = (
-            ("another node", response.message) if response.code == "wrong_node" else ("unreachable", response.code)
-        )
+        what = {"wrong_node": "another node", "storage_failed": "failed"}.get(response.code, "unreachable")
+        note = response.code if what == "unreachable" else response.message
         return (member.name, member.client_address, what, "", "", "", "", "", "", note)
     notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in response.alarms), response.digest
     return (

@@ -32,6 +32,7 @@ from kvstore.console import display
 from kvstore.console.pages import PAGES, Page, Visit
 from kvstore.console.sessions import Session, Sessions
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
+from kvstore.protocol.alarms import ADVICE
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.system.tls.https import accept_tls
 
@@ -82,7 +83,7 @@ class _Console:
             auto_reload=False,
         )
         self._templates.filters.update(display.FILTERS)
-        self._templates.globals.update(link=display.link, plot_of=display.plot_of)
+        self._templates.globals.update(link=display.link, plot_of=display.plot_of, replica_advice=ADVICE)
 
     def application(self) -> web.Application:
         app = web.Application(middlewares=[self._check], client_max_size=_FORM_BYTES_MAX)

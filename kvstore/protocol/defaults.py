@@ -14,6 +14,8 @@ QUOTA_BYTES = 16 * 1024**3
 # How much history is kept. After an hour, a watch that lost its node has surely come back.
 HISTORY_AGE_S = 3600
 HISTORY_BYTES = 1024**3
+# How often each node reads all its data and compares it with the other replicas.
+SCRUB_INTERVAL_S = 24 * 3600
 # The ports of the first node of `kvstore dev`. The commands look for a node there.
 PEER_PORT = 7411
 CLIENT_PORT = 7421

@@ -1109,8 +1109,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
 
     - `leader`: empty if the node knows no leader.
     - `version`: that of the node's program. `cluster_version` is a number of its own (`versions.py`).
-    - `alarms`: has "quota" while the store is as large as its quota allows. A leader has "follower_too_slow:NAME" or
-      "snapshot_failed:NAME" for a member that cannot catch up. "backup_failed" says that a backup has failed, and
+    - `alarms`: has "quota" while the store is as large as its quota allows. `alarms.py` has those about replicas,
+      such as "disk_stalled:NAME". "backup_failed" says that a backup has failed, and
       "backup_late" that the follower of backups has saved nothing new for two minutes.
     - `behind`: says in words how the node lags behind its leader. Empty if it is up to date, as far as it knows.
     - `size_bytes`: the size of all records and of the history that is kept.

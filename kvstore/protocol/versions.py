@@ -1,7 +1,7 @@
 """The cluster version: the number of the rules by which log entries are applied, and how a cluster moves to new rules.
 
-This program has one set of rules, so `OLDEST` and `VERSION` are equal. `server/upgrade.py` converts the data
-directories of earlier releases. The rest of this module is the mechanism for a rolling upgrade to the next version:
+Version 13 is release 2.0.0. Version 14 applies entries by the same rules, and adds the messages between nodes for
+repairs and scrubs. `server/upgrade.py` converts older data directories. A rolling upgrade works like this:
 
 - A node tells the others its `VERSION` in the handshake. It has the rules of all versions from `OLDEST` up to this one.
 - The cluster version is part of the state. A new or restored cluster begins at `OLDEST`. When all members know a newer
@@ -12,8 +12,8 @@ directories of earlier releases. The rest of this module is the mechanism for a 
 
 Members can therefore be upgraded one after the other, in any order. While one old member is left, all can go back.
 
-To add a request, raise `VERSION` and name the request in `SINCE`, for example `{model.Rename: 14}`. To change a
-decision inside `apply`, raise `VERSION` and keep the old decision for entries with `entry.version < 14`. The text of a
+To add a request, raise `VERSION` and name the request in `SINCE`, for example `{model.Rename: 15}`. To change a
+decision inside `apply`, raise `VERSION` and keep the old decision for entries with `entry.version < 15`. The text of a
 refusal is such a decision, because sessions store responses.
 """
 
@@ -22,7 +22,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 13
+VERSION = 14
 OLDEST = 13
 SINCE: dict[type, int] = {}
 """The requests and operations that need a newer version than `OLDEST`."""

@@ -7,6 +7,9 @@ engine's deadline is held at infinity, and this module decides instead. It has t
 - Each deadline is random (3.4).
 - A node wins a pre-vote before it raises its term (9.6).
 - A node that hears a living leader grants no vote: leader stickiness (4.2.3).
+
+An election needs the candidate's sync and then the voters'. On slow disks, all nodes would become candidates before the
+first one had asked for a vote, again and again. The timeouts therefore grow with the duration of a sync.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ class Elections:
     """One node's view of elections. All times are monotonic seconds."""
 
     __slots__ = (
-        "_chance", "_max_s", "_min_s", "_pre_votes", "_started_at", "_vote_term", "_votes",
-        "deadline", "heard_at", "pre_vote_term", "transfer_term",
+        "_chance", "_granted_term", "_max_s", "_min_s", "_pre_votes", "_started_at", "_vote_term", "_votes",
+        "deadline", "heard_at", "pre_vote_term", "sync_s", "transfer_term",
     )  # fmt: skip
 
     def __init__(self, chance: Chance, min_s: float, max_s: float, now: float) -> None:
@@ -37,12 +40,20 @@ class Elections:
         self.transfer_term = (
             0  # the term of the election that the leader asked this node to start, in a leadership transfer
         )
+        self._granted_term = 0
+        self.sync_s = 0.0  # how long this node's syncs take; the node keeps it up to date
         self.deadline = 0.0
         self.postpone(now)
 
     def postpone(self, now: float) -> None:
         """Wait a full timeout, drawn anew, before the next attempt."""
-        self.deadline = now + self._min_s + (self._max_s - self._min_s) * self._chance.random()
+        spread_s = self._max_s - self._min_s + 2 * self.sync_s
+        self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._chance.random()
+
+    def granted_pre_vote(self, next_term: int, now: float) -> None:
+        """Give the candidate time to sync, but only once in a term, so that it cannot delay this node for ever."""
+        if next_term > self._granted_term:
+            self._granted_term, self.deadline = next_term, max(self.deadline, now + 2 * self.sync_s)
 
     def heard_leader(self, now: float) -> None:
         """Note that the leader of the current term has sent something."""

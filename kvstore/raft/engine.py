@@ -378,6 +378,10 @@ class Engine:
         """Note that a peer is alive although it acknowledged nothing, for example while it receives a snapshot."""
         self._core._SyncObj__lastResponseTime[self._node(peer)] = self._clock.monotonic()
 
+    def forget_acks(self, peer: str) -> None:
+        """Stop counting what a peer has acknowledged. The commit index stays."""
+        self._core._SyncObj__raftMatchIndex[self._node(peer)] = 0
+
     def set_next_index(self, peer: str, index: int) -> None:
         """Send entries to this peer from `index` on."""
         node = self._node(peer)

@@ -11,11 +11,14 @@ usual amount. Later flushes keep this distance.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
+from functools import partial
 
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig
-from kvstore.raft.model.fsm import StateMachine
+from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.system.env import Environment, Log
 
 # Kept in the log behind the last flush, so that a peer that was unavailable for a moment needs no snapshot.
@@ -54,8 +57,10 @@ class StateFlush:
         "_first_share",
         "_kept_below",
         "_lowest_needed",
+        "_saved",
         "_share",
         "_wal",
+        "began_at",
         "is_wanted",
         "running",
     )
@@ -65,18 +70,21 @@ class StateFlush:
         env: Environment,
         config: RaftConfig,
         wal: Wal,
+        saved: SavedMembers,
         lowest_needed: Callable[[int], int],
         failed: Callable[[BaseException], None],
     ) -> None:
         self._env = env
         self._share = self._first_share = first_share(config)
         self._wal = wal
+        self._saved = saved
         self._lowest_needed = lowest_needed
         self._failed = failed
         self._done: asyncio.Event | None = None
         self._kept_below = 0  # the index of the last flush, if entries below it are still to be dropped
         self._drops_more = False  # the log has dropped only a part of what nobody needs
         self.running = False
+        self.began_at = math.inf  # of the running flush, in monotonic seconds
         self.is_wanted = False  # set it to get a flush before the usual amount is reached
 
     def step(self, machine: StateMachine) -> None:
@@ -90,11 +98,17 @@ class StateFlush:
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
             self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
             self.is_wanted = False
-            self.running = True
-            self._env.scheduler.run_in_thread(machine.flush, self._ended)
+            self.running, self.began_at = True, self._env.clock.monotonic()
+            applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
+            self._env.scheduler.run_in_thread(partial(self._flush, machine, applied), self._ended)
+
+    def _flush(self, machine: StateMachine, applied: Checkpoint) -> int:
+        index = machine.flush()
+        self._saved.save(applied)
+        return index
 
     def _ended(self, index: int, error: BaseException | None) -> None:
-        self.running = False
+        self.running, self.began_at = False, math.inf
         if self._done is not None:
             self._done.set()
         elif error is not None:

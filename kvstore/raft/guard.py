@@ -13,6 +13,8 @@ The rules:
 - **Acknowledgements**: only those of members count (fault 18). The leader counts itself only for entries that are on
   its own disk. So if a peer acknowledges more than that, the engine first hears of the durable part. This is also a
   sign of life. The engine hears of the rest after the leader's next sync (faults 1, 16).
+- **Lost entries**: a refusal below what a peer has acknowledged is stale at first. If such refusals continue although
+  the leader has resent from there, the peer's disk has lost entries, and its acknowledgements no longer count.
 - **Votes**: one for each voter and term, and only from voters (fault 13). A node grants no vote while a leader lives,
   except in a leadership transfer. It wins a pre-vote before it raises its term (fault 12). A leader or candidate with a
   lower term is told the higher one.
@@ -45,12 +47,16 @@ from kvstore.raft.wire.messages import (
     ReadReply,
     ReadRequest,
     RequestVote,
+    SnapshotRequest,
+    StateDigest,
     TermNotice,
     TimeoutNow,
     VoteReply,
 )
 
 _KINDS = frozenset(int(kind) for kind in EntryKind)
+# Refusals that were in flight before the leader resent have arrived by then. A mistake would only cost a resend.
+LOST_AFTER_S = 1.0
 
 
 class SafetyViolation(Exception):
@@ -97,11 +103,24 @@ class HandleRead(Struct, frozen=True, gc=False):
     message: Union[ReadAck, ReadRequest, ReadReply]
 
 
+class HandleRepair(Struct, frozen=True, gc=False):
+    """Process a message about the state of a peer."""
+
+    peer: str
+    message: Union[SnapshotRequest, StateDigest]
+
+
+class ForgetAcks(Struct, frozen=True, gc=False):
+    """The peer has lost entries that it had acknowledged."""
+
+    peer: str
+
+
 class Removed(Struct, frozen=True, gc=False):
     """This node is no longer a member."""
 
 
-Action = Union[Send, Deliver, DeliverAck, AdoptTerm, Campaign, HandleRead, Removed]
+Action = Union[Send, Deliver, DeliverAck, AdoptTerm, Campaign, HandleRead, HandleRepair, ForgetAcks, Removed]
 
 
 class Guard:
@@ -129,6 +148,7 @@ class Guard:
         self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
         self._refused: dict[str, int] = {}  # the lowest index in each peer's refusals since it last acknowledged
+        self._doubted_at: dict[str, float] = {}  # since when a peer has only refused what it had acknowledged
         self._leader_of: tuple[int, str] = (0, "")
         self._handlers: dict[type, Callable[..., list[Action]]] = {
             AppendEntries: self._append_entries,
@@ -143,6 +163,8 @@ class Guard:
             ReadAck: self._read_message,
             ReadRequest: self._read_message,
             ReadReply: self._read_message,
+            SnapshotRequest: self._repair_message,
+            StateDigest: self._repair_message,
         }
 
     def set_members(self, members: Configuration) -> None:
@@ -154,7 +176,7 @@ class Guard:
             before, now = self.members.get(name), members.get(name)
             if before is None or now is None or (before.node_id and before.node_id != now.node_id):
                 self._acked.pop(name, None)
-                self._refused.pop(name, None)
+                self.peer_up(name)
                 self._heard_at.pop(name, None)
         self.members = members
 
@@ -246,6 +268,10 @@ class Guard:
         """Return the peers that have responded to this leader, in its term, since the time `then`."""
         return {peer for peer, at in self._heard_at.items() if at >= then}
 
+    def acknowledged(self, peer: str) -> int:
+        """Return the last index that a peer has acknowledged in this term, even if the leader has not synced it."""
+        return self._acked.get(peer, 0)
+
     def _append_reply(self, peer: str, m: AppendReply, now: float) -> list[Action]:
         engine = self.engine
         if m.term > engine.term:
@@ -258,16 +284,21 @@ class Guard:
             return self._drop("malformed")
         self._heard_at[peer] = now
         if not m.success:
+            if m.next_index <= self.acknowledged(peer) and now - self._doubted_at.setdefault(peer, now) > LOST_AFTER_S:
+                del self._acked[peer], self._doubted_at[peer]
+                self._refused[peer] = m.next_index
+                return [ForgetAcks(peer), DeliverAck(peer, m.next_index, False)]
             # Only a refusal that names a lower index is news. Example: of several appends on their way, the first is
             # refused for a conflict, and then the others are refused for the gap before them. Those refusals were
-            # sent before the leader responded to the first one. And the leader never goes back before entries that the
-            # peer has acknowledged.
+            # sent before the leader responded to the first one. And a stale refusal never leads back before entries
+            # that the peer has acknowledged.
             next_index = max(m.next_index, self._acked.get(peer, 0) + 1)
             if self._refused.get(peer, next_index + 1) <= next_index:
                 return [DeliverAck(peer, engine.match_index(peer) + 1, True)]
             self._refused[peer] = next_index
             return [DeliverAck(peer, next_index, False)]
         self._refused.pop(peer, None)
+        self._doubted_at.pop(peer, None)
         acked = max(self._acked.get(peer, 0), m.next_index - 1)
         self._acked[peer] = acked
         return [DeliverAck(peer, min(acked, self.log.durable_index) + 1, True)]
@@ -287,11 +318,13 @@ class Guard:
         """Note a new connection with a peer. Its refusals count again, because the response to the last one
         may be lost."""
         self._refused.pop(peer, None)
+        self._doubted_at.pop(peer, None)
 
     def term_changed(self) -> None:
         """Forget the acknowledgements of the earlier term."""
         self._acked.clear()
         self._refused.clear()
+        self._doubted_at.clear()
         self._heard_at.clear()
 
     # --- elections ----------------------------------------------------------------------------------------------------
@@ -362,6 +395,8 @@ class Guard:
             and self.applied_last >= (m.last_log_term, m.last_log_index)
         )
         granted = m.next_term > engine.term and up_to_date and not removed and not self._sticks_to_leader(now)
+        if granted:
+            self.elections.granted_pre_vote(m.next_term, now)
         return [Send(peer, PreVoteReply(engine.term, m.next_term, granted, removed))]
 
     def _pre_vote_reply(self, peer: str, m: PreVoteReply, _now: float) -> list[Action]:
@@ -410,6 +445,9 @@ class Guard:
                 return self._drop("stale_acknowledgement")
             self._heard_at[peer] = now
         return [HandleRead(peer, m)]
+
+    def _repair_message(self, peer: str, m: SnapshotRequest | StateDigest, _now: float) -> list[Action]:
+        return [HandleRepair(peer, m)] if self.members.get(peer) is not None else self._drop("not_a_member")
 
 
 def _well_formed(m: AppendEntries) -> bool:

@@ -12,8 +12,8 @@ iteration, `_iterate`, does everything that is due, in this order:
                                         collects a few entries first (`APPLY_TOGETHER_S`)
 
 A node promises nothing that is not on its disk. If its disk fails, the node goes silent: it sends and accepts nothing,
-and serves only local reads. If the disk was only full, the server soon opens log and state again. If it is broken, this
-needs a restart.
+and serves only local reads. If the disk was only full or hung, the server soon opens log and state again. If the state
+is damaged, the server repairs it first. If the disk is broken, this needs a restart.
 
 The batcher limits proposals to four at a time. The listeners limit reads.
 """
@@ -25,21 +25,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from kvstore.protocol.alarms import DISK_STALLED, REPLICAS_DIFFER
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft.clocks import Bounds, Clocks
+from kvstore.raft.digests import Digests
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlush, remover
 from kvstore.raft.guard import Guard
 from kvstore.raft.lag import Lag
-from kvstore.raft.log.storage_failure import StorageFailure
+from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged, StorageFailure
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.changes import Changes
 from kvstore.raft.membership.roster import Roster, own_identity
+from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig, RaftStatus
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
@@ -47,6 +50,7 @@ from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
+from kvstore.raft.stalls import FLUSH_STALL_S, SYNC_HANG_S, SYNC_STALL_S, SYNCS_PER_FLUSH, Stalls
 from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
@@ -56,6 +60,7 @@ from kvstore.raft.wire.messages import (
     Message,
     PreVoteReply,
     ReadAck,
+    StateDigest,
     TermNotice,
     VoteReply,
 )
@@ -110,6 +115,7 @@ class RaftNode:
         self._wal: Wal
         self._sync: LogSync
         self._flush: StateFlush
+        self._saved_members: SavedMembers
         self._engine: Engine
         self._elections: Elections
         self._guard: Guard
@@ -123,6 +129,9 @@ class RaftNode:
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
+        self._stalls = Stalls()
+        self._check_at = -math.inf  # when to look for stalls and damage next
+        self._digests = Digests()
         self._applying = Slices()  # a long entry takes several iterations
         self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
@@ -153,6 +162,7 @@ class RaftNode:
             self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         self._state_directory.sweep()
+        self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
         try:
             self._wal = open_log(env, f"{self._data_dir}/wal", self.machine, self._log)
@@ -160,7 +170,9 @@ class RaftNode:
             self.machine.close()
             raise
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
-        self._flush = StateFlush(env, config, self._wal, lambda n: self._replicas.lowest_needed(n), self._fail_storage)
+        self._flush = StateFlush(
+            env, config, self._wal, saved, lambda n: self._replicas.lowest_needed(n), self._fail_storage
+        )
         own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
         self._roster = Roster(own, config.members)
         self._transport = Transport(env, own, config.listen_address, self, self._log)
@@ -213,6 +225,7 @@ class RaftNode:
         )
         self._was_term, self._leads = engine.term, False
         self._members_stale = True
+        self._flush.is_wanted |= self.machine.members != self._saved_members.applied.members
 
     async def stop(self) -> None:
         """Stop taking part, fail all pending requests, and release all resources."""
@@ -271,6 +284,10 @@ class RaftNode:
         return self._failure
 
     @property
+    def is_syncing(self) -> bool:
+        return self._sync.running
+
+    @property
     def term(self) -> int:
         return self._engine.term
 
@@ -282,7 +299,7 @@ class RaftNode:
 
     def match_index(self, peer: str) -> int:
         """Return the last index that a peer is known to hold. Only the leader knows it."""
-        return self._engine.match_index(peer)
+        return self._guard.acknowledged(peer)
 
     def alive(self) -> set[str]:
         """Return the names of this leader and of all members that are connected and responded lately, in its term."""
@@ -319,9 +336,15 @@ class RaftNode:
             common_version=self._roster.common_version,
             receiving_bytes=self._snapshots.receiving_bytes,
             dropped=dict(self._guard.dropped),
-            alarms=self._replicas.alarms,
+            alarms=self._alarms(),
             behind=self._guard.lag.why_behind(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
         )
+
+    def _alarms(self) -> tuple[str, ...]:
+        now, sync = self._env.clock.monotonic(), self._sync
+        is_stalled = max(now - sync.began_at, sync.last_s) > SYNC_STALL_S or self._is_flush_stalled(now)
+        own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
+        return own + self._replicas.alarms
 
     def _role(self) -> str:
         if self._failure is not None:
@@ -376,6 +399,25 @@ class RaftNode:
         clock = self._env.clock
         return self._clocks.bounds(clock.monotonic(), clock.wall_ms())
 
+    def compare_digest(self, index: int, digest: bytes) -> None:
+        """Send the peers the digest of the state after the entry `index`. If one of theirs differs, raise an alarm."""
+        self._add_digest(None, StateDigest(0, index, digest))
+        for member in self.members:
+            self._send_digest(member.name)
+
+    def _send_digest(self, peer: str) -> None:
+        if self._digests.own is not None and self._roster.version_of(peer, "") >= messages.REPAIR_VERSION:
+            self._transport.send(peer, messages.encode(self._digests.own))
+
+    def _add_digest(self, peer: str | None, digest: StateDigest) -> None:
+        if differing := self._digests.add(peer, digest):
+            self._log.error("replicas differ", alarm=REPLICAS_DIFFER, peers=differing, index=digest.index)
+
+    def verify_state(self) -> None:
+        """Read all files of the state in a thread. If they are damaged, the node fails with `StateDamaged`."""
+        if self._refusal() is None:
+            self._snapshots.verify()
+
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
         self._changes.add_learner(member, done, version)
 
@@ -424,6 +466,7 @@ class RaftNode:
         # the clocks of its voters before they can elect it.
         self._send_clock(name, ClockReply(self._engine.term, _CONNECTED, 0))
         self.ask_clocks()
+        self._send_digest(name)
         self._replicas.up(name)
         self._wake()
 
@@ -455,6 +498,8 @@ class RaftNode:
             self._inbox.clear()
             return
         now = self._env.clock.monotonic()
+        if now >= self._check_at and not self._check_disks(now):
+            return
         try:
             if self._inbox:
                 self._receive_all(now)
@@ -463,7 +508,8 @@ class RaftNode:
             self._propose_and_tick(now)
             self._step_parts(now)
             self._send()
-            self._sync.run()
+            if self._sync.run():
+                self._excuse_silence(now)
             if self._sole_voter or self._wal.synced_position != self._raised_at:
                 self._after_sync(now)
                 self._send()
@@ -481,6 +527,34 @@ class RaftNode:
                 self._identify_due = not self._changes.identify(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
+
+    def _check_disks(self, now: float) -> bool:
+        """React to damage and to stalls, twice for each heartbeat. Return False if this node has failed."""
+        self._check_at = now + self.config.heartbeat_ms / 2000
+        self._elections.sync_s = self._sync.usual_s
+        if self.machine.damage:
+            self._fail(StateDamaged(self.machine.damage))
+        elif now - self._sync.began_at > SYNC_HANG_S and not self._sole_voter:
+            self._fail(DiskHangs(now - self._sync.began_at))
+        elif self._leads:
+            held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
+            self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, held))
+            others = (self._members.voters & self.alive()) - {self.config.name}
+            wal, fastest = self._wal, max(map(self.match_index, others), default=0)
+            is_stalled = self._stalls.is_leader_stalled(now, wal.last_index, wal.durable_index, fastest)
+            if (is_stalled or self._is_flush_stalled(now)) and others and self.accepting:
+                self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
+                self.transfer("", lambda _error: None)  # if it fails, the next check tries again
+        return self._failure is None
+
+    def _is_flush_stalled(self, now: float) -> bool:
+        return now - self._flush.began_at > FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s
+
+    def _excuse_silence(self, blocked_at: float) -> None:
+        """Give the peers a new timeout, because this node could not listen while a sync blocked its loop."""
+        self._elections.postpone(self._env.clock.monotonic())
+        for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
+            self._engine.heard_from(peer)
 
     def _receive_all(self, now: float) -> None:
         inbox, self._inbox = self._inbox, []
@@ -529,6 +603,13 @@ class RaftNode:
                 if isinstance(action.message, ReadAck):
                     self._engine.heard_from(action.peer)
                 self._reads.receive(action.peer, action.message)
+            elif isinstance(action, actions.HandleRepair):
+                if isinstance(action.message, StateDigest):
+                    self._add_digest(action.peer, action.message)
+                elif self.machine.applied_index >= action.message.min_index:
+                    self._replicas.repair(action.peer, now)
+            elif isinstance(action, actions.ForgetAcks):
+                self._replicas.lost_entries(action.peer)
             else:
                 assert isinstance(action, actions.Removed)
                 self._on_removed()
@@ -580,7 +661,7 @@ class RaftNode:
 
     def _on_role_change(self, now: float) -> None:
         self._log.info("leads" if self._leads else "follows", term=self._engine.term)
-        self._guard.lag = Lag()
+        self._guard.lag, self._stalls = Lag(), Stalls()
         if not self._leads:
             self._elections.postpone(now)
             self._proposals.end("leadership was lost before the outcome was known")
@@ -731,6 +812,7 @@ class RaftNode:
         self._sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
         self._replicas.set_members(members.voters | members.learners)
+        self._digests.set_members(members.voters | members.learners)
         for member in members.members:
             self._replicas.connect(member.name)  # its connection may be older than its membership
         self._guard.set_applied_members(self.machine.members, self.node_id)
@@ -789,10 +871,7 @@ class RaftNode:
     def _why_not_believed(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         if not self._roster.may_lead(peer, self.leader):
             return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
-        term_max = max(self._wal.term, messages.term_max(self._env.clock.wall_ms()))
-        if checkpoint.term > term_max or checkpoint.index > messages.SNAPSHOT_INDEX_MAX:
-            return Refused(f"no log reaches entry {checkpoint.index} of term {checkpoint.term}")
-        return None
+        return messages.check_reachable(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
     def snapshot_held(self, checkpoint: Checkpoint) -> bool:
         """Return whether this node holds everything in the snapshot already. Then the peer need not send it."""
@@ -866,7 +945,7 @@ class RaftNode:
         return None
 
     def _fail_storage(self, error: BaseException) -> None:
-        self._fail(StorageFailure(error))
+        self._fail(StateDamaged(self.machine.damage) if self.machine.damage else StorageFailure(error))
 
     def _fail(self, failure: KvError) -> None:
         """Go silent, so that the others elect another leader. Committed data can still be read here, with

@@ -18,6 +18,7 @@ from functools import partial
 
 from msgspec import Struct
 
+from kvstore.protocol.alarms import ENTRIES_LOST, FOLLOWER_STALLED, SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.protocol.errors import KvError
 from kvstore.raft.engine import Engine
 from kvstore.raft.model.fsm import Checkpoint
@@ -38,9 +39,8 @@ AWAY_S = 60.0
 # An alarm ends when the peer lacks at most this many entries, plus a hundredth of the log. Under load, even a fast peer
 # always lacks some.
 _UNDER_WAY_MIN = 16
-
-# The alarms of a leader about a peer.
-TOO_SLOW, SNAPSHOT_FAILED = "follower_too_slow", "snapshot_failed"
+# Lost entries are resent within moments, so the alarm stays on long enough for a person to be told.
+LOST_ALARM_S = 600.0
 
 
 class _CatchUp(Struct):
@@ -80,6 +80,8 @@ class Replicas:
         self._receiving: set[str] = set()
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
+        self._lost_at: dict[str, float] = {}  # when a peer was last found to have lost entries
+        self._stalled: list[str] = []
         self._alive_due = 0.0
         self._retry_at: dict[str, float] = {}  # when a peer gets its next snapshot after one failed; only members
 
@@ -149,8 +151,38 @@ class Replicas:
 
     @property
     def alarms(self) -> tuple[str, ...]:
-        """The peers that cannot catch up, each as `alarm:peer`."""
-        return tuple(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items()))
+        """The alarms about peers, each as `alarm:peer`."""
+        recent = self._env.clock.monotonic() - LOST_ALARM_S
+        return (
+            *(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items())),
+            *(f"{FOLLOWER_STALLED}:{peer}" for peer in self._stalled),
+            *(f"{ENTRIES_LOST}:{peer}" for peer, at in sorted(self._lost_at.items()) if at > recent),
+        )
+
+    def lost_entries(self, peer: str) -> None:
+        """Stop counting the acknowledgements of a peer whose disk has lost entries, and raise an alarm."""
+        self._log.error("peer has lost entries", peer=peer, acknowledged=self._engine.match_index(peer))
+        self._lost_at[peer] = self._env.clock.monotonic()
+        self._engine.forget_acks(peer)
+
+    def set_stalled(self, peers: list[str]) -> None:
+        """Raise an alarm for these peers, except for those that receive a snapshot or have an alarm already."""
+        before, self._stalled = self._stalled, [one for one in peers if one not in (*self._receiving, *self._alarms)]
+        for peer in self._stalled:
+            if peer not in before:
+                self._log.warning("peer makes no progress", peer=peer, alarm=FOLLOWER_STALLED)
+
+    def repair(self, peer: str, now: float) -> None:
+        """Send a snapshot to a peer whose state is damaged. Followers do this too."""
+        if self._engine.is_leader:
+            self.needs_snapshot(peer)
+        elif peer not in self._receiving and now >= self._retry_at.get(peer, now):
+            self._begin_snapshot(peer)
+
+    def _begin_snapshot(self, peer: str) -> None:
+        self._log.info("peer needs a snapshot", peer=peer)
+        self._receiving.add(peer)
+        self._snapshots.send(peer, partial(self._sent, peer))
 
     def _raise_alarm(self, peer: str, alarm: str, reason: str) -> None:
         if self._alarms.get(peer) != alarm:
@@ -174,10 +206,8 @@ class Replicas:
         due = {peer for peer in self._need_snapshot if now >= self._retry_at.get(peer, now)}
         self._need_snapshot -= due
         for peer in sorted(due):
-            self._log.info("peer needs a snapshot", peer=peer)
-            self._receiving.add(peer)
             self._catching_up[peer] = _CatchUp(now)
-            self._snapshots.send(peer, partial(self._sent, peer))
+            self._begin_snapshot(peer)
         if now >= self._alive_due:
             self._alive_due = now + self._heartbeat_s
             for peer, catch_up in self._catching_up.items():
@@ -206,7 +236,7 @@ class Replicas:
             # "closed" says nothing about the peer: this node cancelled the snapshot itself.
             if error is not None and error.code != "closed":
                 self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
-                if self._transport.connected(peer):
+                if self._engine.is_leader and self._transport.connected(peer):
                     self._raise_alarm(peer, SNAPSHOT_FAILED, str(error))
         self.connect(peer)
         self._wake()
@@ -214,7 +244,7 @@ class Replicas:
     def set_members(self, names: Collection[str]) -> None:
         """Replace the members. Cancel the snapshots of all others."""
         self._need_snapshot.intersection_update(names)
-        for by_peer in (self._catching_up, self._alarms, self._retry_at):
+        for by_peer in (self._catching_up, self._alarms, self._retry_at, self._lost_at):
             for peer in by_peer.keys() - set(names):
                 del by_peer[peer]
         for peer in self._receiving - set(names):
@@ -224,4 +254,5 @@ class Replicas:
         self._need_snapshot.clear()
         self._catching_up.clear()
         self._alarms.clear()
+        self._stalled.clear()
         self._snapshots.cancel_all()

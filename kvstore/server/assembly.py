@@ -5,6 +5,7 @@ This is the only place where Redis is plugged into the store (`state/extension.p
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 from kvstore.protocol import versions
@@ -21,9 +22,11 @@ from kvstore.system.env import Environment, Log
 EXTENSION: Extension = RedisExtension()
 
 
-def open_machine(open_storage: OpenStorage, path: str, retention: Retention | None = None) -> Machine:
+def open_machine(
+    open_storage: OpenStorage, path: str, retention: Retention | None = None, scrub_ms: int = 0
+) -> Machine:
     """Open the state in a directory. Raises what `Machine` raises."""
-    return Machine(open_storage, path, EXTENSION, retention or Retention())
+    return Machine(open_storage, path, EXTENSION, retention or Retention(), scrub_ms)
 
 
 def build_node(
@@ -46,6 +49,8 @@ def build_node(
             election_max_ms=options.election_max_ms,
             version=versions.VERSION,
         )
-        return RaftNode(config, env, data_dir, lambda path: open_machine(opening, path, options.retention), log)
+        scrub_ms = math.ceil(options.scrub_interval_s * 1000)
+        machine_at = partial(open_machine, opening, retention=options.retention, scrub_ms=scrub_ms)
+        return RaftNode(config, env, data_dir, machine_at, log)
 
     return ServerNode(options, env, log, open_raft, opening)

@@ -2,9 +2,9 @@
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
 the node and its cluster. It is written when the cluster is bootstrapped (`raft/membership/bootstrap.py`), or at the end
-of the first start of a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there
-must also be a log: this node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody
-knows whose it is.
+of the first start of a node that joins. `KEY`, `MEMBERS`, `wal/` and `state/` belong to consensus. If there is a
+`META`, there must also be a log: this node may have acknowledged what was in it. If there is no `META`, there must be
+no data: nobody knows whose it is.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ ANCESTORS_MAX = 64
 # The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
 UNFINISHED = "unfinished-restore"
 # A first start may have left these before it wrote `META`. File systems make `lost+found`.
-_BEFORE_META = {"LOCK", "META.tmp", "KEY", "KEY.tmp", "wal", "state", "lost+found"}
+_BEFORE_META = {"LOCK", "META.tmp", "KEY", "KEY.tmp", "MEMBERS", "MEMBERS.tmp", "wal", "state", "lost+found"}
 # Consensus reads the new log once more, and then gives it its full size. To read a full segment would take 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _OF_CONSENSUS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
-    "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint)-[0-9]+|room\.tmp"),
+    "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint|damaged)-[0-9]+|DAMAGED|repair|room\.tmp"),
 }
 
 

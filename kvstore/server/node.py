@@ -26,7 +26,8 @@ next one. An initial member of a new cluster opens its listeners first, and wait
 step has a timeout.
 
 When the disk was full and has space again, the node reopens log and state (`recovery.py`). This is like a start, but
-the directory stays locked and the listeners stay open.
+the directory stays locked and the listeners stay open. Whenever the state turns out to be damaged, the node repairs it
+before it goes on (`raft/snapshot/repair.py`), and refuses all requests meanwhile.
 """
 
 from __future__ import annotations
@@ -43,10 +44,13 @@ from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen, is_loopback_address
+from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.log.storage_failure import StorageFailure, check_room
+from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
 from kvstore.raft.node import RaftNode
+from kvstore.raft.snapshot.repair import Repair
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Authenticator, key_revoked
@@ -60,6 +64,7 @@ from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
 from kvstore.server.requests.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.requests.slow_requests import SlowRequests
+from kvstore.server.scrub import Scrub
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.admission_control import AdmissionControl
@@ -73,7 +78,7 @@ from kvstore.shares import ADMINS, TimeShares, keep_alives_of
 from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.extension import CommandClock
-from kvstore.state.machine import Machine
+from kvstore.state.machine import Machine, inspect_checkpoint
 from kvstore.state.mvcc import Retention
 from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
@@ -103,6 +108,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     - `certificates`: the connections of the node use TLS. None: they do not.
     - `insecure`: also accept connections without TLS, and clients without a certificate.
     - `quota_bytes`, `client_rate`: 0 means without a limit.
+    - `scrub_interval_s`: how often all data is read and compared with the other replicas. 0 means never.
     - `admin_key`: creates the first access key. Until the cluster has one, the node serves nobody.
     """
 
@@ -126,6 +132,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     quota_bytes: int = defaults.QUOTA_BYTES
     client_rate: int = 0
     retention: Retention = Retention()
+    scrub_interval_s: float = defaults.SCRUB_INTERVAL_S
     version: str = ""
     admin_key: model.SetAccess | None = None
 
@@ -166,6 +173,10 @@ class ServerNode:
         self._started = self._stopped = False
         self._directory: DataDirectory
         self.bootstrap: Bootstrap | None = None  # while this node waits for it
+        self.repair: Repair | None = None  # while the damaged state is being replaced
+        self._unmarked_damage = ""  # found while running, and not recorded on the disk yet
+        self._states = StateDirectory(env.files, f"{options.data_dir}/state")
+        self._keeps_damaged_files = False
         self._raft: RaftNode
         self._log_clock: LogClock
         self._command_clock: CommandClock
@@ -177,6 +188,7 @@ class ServerNode:
         self._watches: WatchHub
         self._relay: Relay
         self._maintenance: Maintenance
+        self._scrub: Scrub
         self._authenticator: Authenticator
         self._access: Access  # as the connections and watches were last authorized by it
         self._quota: Quota
@@ -192,7 +204,8 @@ class ServerNode:
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node. In a new cluster, this returns only when all initial members run; it may be cancelled.
+        """Start the node. In a new cluster, this returns only when all initial members run, and with a damaged state
+        only when that is repaired. Both waits may be cancelled.
 
         Raises `StartupError`, and then leaves nothing open.
         """
@@ -235,8 +248,7 @@ class ServerNode:
         options = self.options = msgspec.structs.replace(
             options, cluster_id=meta.cluster_id, ancestors=meta.ancestors, founders=meta.founders
         )
-        self._raft = self._open_raft(options, self._env, options.data_dir, self._log)
-        await self._raft.start()
+        self._raft = await self._start_raft()
         try:
             self._assemble()
             self._access = self.machine.access
@@ -248,6 +260,27 @@ class ServerNode:
             await self._recovery.stop()
             await self._raft.stop()
             raise
+
+    async def _start_raft(self) -> RaftNode:
+        """Open log and state, after a repair if the state is damaged. Raises OSError and `StartupError`."""
+        env, data_dir = self._env, self.options.data_dir
+        while True:  # `Repair` gives up after `REPAIRS_MAX`
+            raft = self._open_raft(self.options, env, data_dir, self._log)
+            try:
+                await raft.start()
+            except StartupError as error:
+                if error.code != "state_damaged" or self._stopped:
+                    raise
+                inspect = partial(inspect_checkpoint, self._open_storage)
+                self.repair = Repair(raft.config, env, data_dir, inspect, self._log, error.message)
+            else:
+                self._keeps_damaged_files = bool(self._states.quarantined())
+                return raft
+            try:
+                await self._open_listeners()
+                await self.repair.run()
+            finally:
+                self.repair = None
 
     async def _bootstrap_cluster(self, restored: Meta | None) -> Meta:
         """Wait until the cluster is bootstrapped, and record it. `restored` is the `META` that a restore has
@@ -279,6 +312,7 @@ class ServerNode:
         self._running = True
         self._watches.start()
         self._maintenance.start()
+        self._scrub.start()
 
     async def _reopen(self) -> None:
         """Open log and state anew, as a restart does. Raises OSError and `StartupError`; then it may be called again.
@@ -287,17 +321,18 @@ class ServerNode:
         """
         self._running = False
         self._maintenance.stop()
+        self._scrub.stop()
         self._watches.stop()
         self._intents.release_all(shutting_down())
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
         await self._raft.stop()
-        options = self.options
-        self._directory.check(options.name, options.cluster_id)
-        raft = self._open_raft(options, self._env, options.data_dir, self._log)
-        await raft.start()
-        self._raft = raft
+        if self._unmarked_damage:
+            self._states.mark_damaged(self._unmarked_damage)
+            self._unmarked_damage = ""
+        self._directory.check(self.options.name, self.options.cluster_id)
+        self._raft = await self._start_raft()
         self._assemble()
         self._backpressure(False)
         if not self._stopped:
@@ -312,8 +347,11 @@ class ServerNode:
         self._stopped = True
         if self._certificate is not None:
             self._certificate.stop()
+        if self.repair is not None:
+            self.repair.cancel()
         await self._recovery.stop()
         self._maintenance.stop()
+        self._scrub.stop()
         self._watches.stop()
         self._intents.release_all(shutting_down())
         if self.listener is not None:
@@ -395,7 +433,10 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=(QUOTA,) * self._quota.exceeded + status.alarms + machine.backups.alarms(now_ms),
+            alarms=(QUOTA,) * self._quota.exceeded
+            + status.alarms
+            + self.damage_alarms()
+            + machine.backups.alarms(now_ms),
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,
@@ -406,6 +447,14 @@ class ServerNode:
             behind=status.behind,
             leapt_ms=machine.extension.leapt_ms(machine.command_time, now_ms - self._log_clock.now_ms()),
         )
+
+    def damage_alarms(self) -> tuple[str, ...]:
+        """Return the alarm that lasts from the discovery of damage until an operator deletes the damaged files."""
+        if self._keeps_damaged_files:
+            with suppress(OSError):  # the alarm stays
+                self._keeps_damaged_files = bool(self._states.quarantined())
+        is_damaged = self.repair is not None or (self._started and isinstance(self._raft.failure, StateDamaged))
+        return (f"{STATE_DAMAGED}:{self.options.name}",) * (is_damaged or self._keeps_damaged_files)
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
         """Respond with the status, which every client needs to find the leader. Only an admin key also gets the
@@ -746,18 +795,23 @@ class ServerNode:
             self._env.tls.trust.set_revoked(self._access.revoked)
 
     def _failed(self, error: KvError) -> None:
-        """Tell the process that consensus has stopped (`on_fatal`). Local reads are still served.
+        """Tell the process that consensus has stopped (`on_fatal`). Local reads go on unless the state is damaged.
 
-        After a shortage, such as a full disk, the node tries to come back by itself.
+        After a shortage, a hang or damage, the node tries to come back by itself.
         """
         self.on_fatal(error)
-        if isinstance(error, StorageFailure) and error.lacks:
+        if isinstance(error, StateDamaged):
+            self._unmarked_damage = error.damage
+            self._recovery.begin(at_once=True)
+        elif isinstance(error, StorageFailure) and error.lacks:
             self._recovery.begin()
 
     def _probe_room(self) -> None:
         """Raise OSError while the node still lacks what made it stop. Runs in a thread."""
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
+        if self._raft.is_syncing:
+            raise TimeoutError("a sync of the log has not returned")
         check_room(self._env.files, self.options.data_dir, failure.room_bytes)
 
     def _gave_up(self, error: KvError) -> None:
@@ -839,6 +893,7 @@ class ServerNode:
             admin_keys,
             self._reads.followers,
         )
+        self._scrub = Scrub(env, raft, self.machine, self._log)
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
         self._quota.look()
         self._batcher.entry_version = self.machine.version
@@ -880,6 +935,8 @@ class ServerNode:
             return shutting_down()
         if self._lost is not None:
             return Unavailable(self._lost.message, code="storage_failed")
+        if self.repair is not None:
+            return StateDamaged(self.repair.damage)
         if self.bootstrap is not None:
             return Unavailable(self.bootstrap.why_waiting)
         # The listeners open a moment before the directory is claimed (`start`).

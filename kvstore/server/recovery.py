@@ -3,6 +3,9 @@
 Such a node takes no part in consensus and refuses writes (`raft/log/storage_failure.py`). Every few seconds it checks
 whether there is enough again, with some in reserve. Then it opens log and state anew, as a restart does. It reads them
 from the disk and uses nothing that was in memory. So nothing is lost or done twice. Clients keep their connections.
+
+A node whose disk hung comes back in the same way. So does one whose state is damaged, but it begins at once, and
+repairs the state before it opens it.
 """
 
 from __future__ import annotations
@@ -49,11 +52,11 @@ class Recovery:
         self._reopening: asyncio.Task[None] | None = None
         self._is_stopped = False
 
-    def begin(self) -> None:
-        """Check from now on whether the shortage has ended."""
+    def begin(self, *, at_once: bool = False) -> None:
+        """Check from now on whether the shortage has ended. With `at_once`, the first attempt needs no check."""
         soon = self._env.clock.monotonic() - self._came_back_at < SOON_S
         self._wait_s = min(2 * self._wait_s, LOOK_MAX_S) if soon else LOOK_S
-        self._wait()
+        self._probed(None, None) if at_once else self._wait()
 
     async def stop(self) -> None:
         """Stop checking. Returns when no reopening is under way."""

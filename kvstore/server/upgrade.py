@@ -49,13 +49,12 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     if any(payload[0] == EntryKind.DATA for payload, _, _ in unapplied):
         raise _not_stopped_cleanly(directory.path, index, log.last_index)
     if index:
-        # With segments this small, the changes go into a new file, which appears whole or not at all.
-        log = Wal.open(files, log_path, node_id="", segment_bytes=1)
+        log = Wal.open(files, log_path, node_id="")
         try:
             log.reset(index, term)
             for entry in unapplied:
                 log.append(*entry)
-            log.sync()
+            log.sync(in_new_segment=True)
         finally:
             log.release()
         with closing(open_storage(state_path)) as storage:

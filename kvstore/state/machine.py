@@ -27,6 +27,7 @@ with `apply` and `read`. The caller must not let them run during `restore` and `
 from __future__ import annotations
 
 import hashlib
+import math
 import zlib
 from collections.abc import Generator, Iterable, Iterator, Set
 from contextlib import closing
@@ -139,6 +140,14 @@ _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 _OPERATIONS = frozenset({Put, Delete, Range, model.Add, model.Append, Txn})
 
 
+class ScrubScan(msgspec.Struct, frozen=True):
+    """The state after the entry `index`, to be hashed while later entries are applied."""
+
+    index: int
+    records: Export
+    access_digest: bytes
+
+
 class Machine:
     """The replicated state in one directory. After opening, it is as the last durable write batch left it."""
 
@@ -147,6 +156,7 @@ class Machine:
         "_access_change",
         "_backups",
         "_command_reads",
+        "_damage",
         "_exports",
         "_feed",
         "_leases",
@@ -157,6 +167,7 @@ class Machine:
         "_readers",
         "_records",
         "_retention",
+        "_scrub_at_ms",
         "_sessions",
         "_stamped_index",
         "_stopped",
@@ -169,11 +180,21 @@ class Machine:
         "is_applying",
         "paused_read",
         "proposed",
+        "scrub",
+        "scrub_ms",
     )
 
-    def __init__(self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention) -> None:
-        """Open the state. Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`,
-        `data_format_older`) or `StorageFailed`."""
+    def __init__(
+        self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention, scrub_ms: int = 0
+    ) -> None:
+        """Open the state. A scrub begins at each multiple of `scrub_ms` in log time; with 0, never.
+
+        Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`, `data_format_older`) or
+        `StorageFailed`.
+        """
+        self.scrub_ms, self._damage = scrub_ms, ""
+        self.scrub: ScrubScan | None = None
+        """The scrub that has begun. Its reader sets this to None at the end, and no other begins until then."""
         self._exports: list[Export] = []
         self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
         self.paused_read = Slices()
@@ -199,8 +220,10 @@ class Machine:
         except (msgspec.DecodeError, ValueError, KeyError) as error:
             storage.close()
             raise StartupError(f"the state in {path} is damaged: {error}", code="state_damaged") from error
-        except BaseException:
+        except BaseException as error:
             storage.close()
+            if storage.damage:
+                raise StartupError(storage.damage, code="state_damaged") from error
             raise
         self._storage: Storage = storage
         self._position = position
@@ -220,6 +243,7 @@ class Machine:
         The last pair marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 has used 40 and key 9 has used 60.
         This is not replicated."""
         self._stamped_index = position.index
+        self._scrub_at_ms = self._next_scrub_ms(position.log_time_ms) if position.log_time_ms else 0
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
         self._stopped = ""
@@ -281,6 +305,10 @@ class Machine:
         return self._members
 
     @property
+    def damage(self) -> str:
+        return self._damage or self._storage.damage
+
+    @property
     def version(self) -> int:
         """The cluster's version (`versions.py`)."""
         return self._version
@@ -330,6 +358,8 @@ class Machine:
         """Execute the requests of a DATA entry in order, and commit their changes. Returns their responses."""
         entry, authorized = self.proposed.decode(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
+        if log_time_ms >= self._scrub_at_ms:
+            self._begin_scrub(log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
         view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
         sessions = self._sessions
@@ -402,6 +432,15 @@ class Machine:
         self._unflushed_requests += len(results)
         self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
         return results
+
+    def _begin_scrub(self, log_time_ms: int) -> None:
+        """Begin a scan of the state before this entry, which is the same entry on all replicas. May pause."""
+        if self._position.log_time_ms and self.scrub is None and self.scrub_ms:
+            self.scrub = ScrubScan(self.applied_index, self.begin_export(), self._access.digest())
+        self._scrub_at_ms = self._next_scrub_ms(log_time_ms)
+
+    def _next_scrub_ms(self, log_time_ms: int) -> float:
+        return (log_time_ms // self.scrub_ms + 1) * self.scrub_ms if self.scrub_ms else math.inf
 
     def _apply_other(self, index: int, term: int, members: bytes | None) -> None:
         self._sessions.begin(index, self._position.log_time_ms)
@@ -725,8 +764,10 @@ class Machine:
         """Return True if an idle leader should propose an entry, of any kind, only to record the log time.
 
         That is needed while there are leases, or commands are in use. Otherwise a restarted node would resume from an
-        old log time, and leases and the keys of commands would expire late.
+        old log time, and leases and the keys of commands would expire late. It is also needed to begin a scrub.
         """
+        if log_time_ms >= self._scrub_at_ms > 0:
+            return True
         is_due = log_time_ms - self._position.log_time_ms >= LOG_TIME_INTERVAL_MS
         return is_due and bool(self._leases.by_id or self._command_reads)
 
@@ -805,20 +846,21 @@ class Machine:
         return self._storage.statistics()
 
     def checkpoint(self, path: str) -> Checkpoint:
-        """Flush, then write a consistent and durable copy into the new directory `path`. Returns its position.
+        """Flush, then write a consistent, durable and verified copy into the new directory `path`.
 
-        Raises `StorageFailed`. May run in a thread beside `apply`.
+        Returns its position. Raises `StorageFailed` and `StartupError`. May run in a thread beside `apply`.
         """
         self.flush()
         self._storage.checkpoint(path)
-        return self.inspect(path)
+        try:
+            return self.inspect(path)
+        except StartupError as error:
+            if error.code == "state_damaged":  # the copy links to this machine's own files
+                self._damage = error.message
+            raise
 
     def inspect(self, path: str) -> Checkpoint:
-        """Return the position of a checkpoint directory. Raises `StartupError` if it is damaged or newer. May run in a
-        thread."""
-        with closing(self._open_storage(path, True)) as storage:
-            position, members, _ = _read_position(storage, path)
-        return Checkpoint(position.index, position.term, members)
+        return inspect_checkpoint(self._open_storage, path)
 
     def restore(self, path: str) -> None:
         """Replace the whole state by the checkpoint in `path`, which becomes the machine's own directory.
@@ -847,6 +889,22 @@ class Machine:
                 step()
             except StorageFailed as error:
                 self._stopped += f"; and at the end {error}"
+
+
+def inspect_checkpoint(open_storage: OpenStorage, path: str) -> Checkpoint:
+    """Read a whole checkpoint, and return its position. May run in a thread.
+
+    Raises `StartupError` if it is damaged or newer, and `StorageFailed`.
+    """
+    with closing(open_storage(path, True)) as storage:
+        try:
+            storage.verify()
+            position, members, _ = _read_position(storage, path)
+        except StorageFailed as error:
+            if storage.damage:
+                raise StartupError(storage.damage, code="state_damaged") from error
+            raise
+    return Checkpoint(position.index, position.term, members)
 
 
 def _replay_cost(request: RunCommands, changed: int) -> int:

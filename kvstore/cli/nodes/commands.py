@@ -146,6 +146,16 @@ def node_options(command: F) -> F:
             help="The largest size of the history.",
         ),
         click.option(
+            "--scrub-interval",
+            "scrub_interval_s",
+            type=Number(0, 365 * 86400),
+            default=defaults.SCRUB_INTERVAL_S,
+            show_default=True,
+            metavar="SECONDS",
+            help="How often the node reads all its data and compares it with the other replicas. Use the same value "
+            "on all nodes. 0: never.",
+        ),
+        click.option(
             "--client-rate",
             type=Integer(0, 10_000_000),
             default=0,

@@ -82,7 +82,7 @@ async def run_node(
         starting = asyncio.ensure_future(node.start())
         either: list[asyncio.Future[Any]] = [starting, ending]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if node.bootstrap is not None:  # a signal has come, and the bootstrap may never finish
+        if node.bootstrap is not None or node.repair is not None:  # a signal has come, and these may never finish
             starting.cancel()
         await asyncio.wait([starting])
         if starting.cancelled():

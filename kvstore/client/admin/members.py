@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.protocol.model import Member, NodeStatus
+from kvstore.protocol.model import KeepSession, Member, NodeStatus
 
 # Any key will do: what counts is that a majority responds.
 _PROBED_KEY = b"health"
@@ -19,6 +19,11 @@ async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
     except Refused as refused:
         if refused.code != "access_denied":  # this is a response as well
             raise
+
+
+async def probe_commit(client: Client) -> None:
+    """Raise `KvError` unless a write commits now. The write only renews the client's session, and needs no right."""
+    await client._write(KeepSession(), None)
 
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:

@@ -40,6 +40,26 @@ class StorageFailure(Unavailable):
         super().__init__(message)
 
 
+class DiskHangs(StorageFailure):
+    """A sync does not return. When it does, the node reopens its log, as after a shortage."""
+
+    def __init__(self, seconds: float) -> None:
+        self.lacks, self.room_bytes = "a disk that responds", 0
+        Unavailable.__init__(
+            self,
+            f"this node's disk hangs: a sync has not returned for {seconds:.0f} s. Check the disk; the node rejoins by "
+            "itself when the sync returns",
+        )
+
+
+class StateDamaged(StorageFailure):
+    """The state's files are damaged (`snapshot/repair.py`)."""
+
+    def __init__(self, damage: str) -> None:
+        self.lacks, self.room_bytes, self.damage = "an intact state", 0, damage
+        Unavailable.__init__(self, f"this node serves nothing until it is repaired: {damage}")
+
+
 def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> None:
     """Check that log and state could be opened now, and that `room_bytes` could be written. Otherwise raise OSError.
 

@@ -16,6 +16,7 @@ asked only for a while after a long sync.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from kvstore.raft.log.wal import Wal
@@ -29,12 +30,18 @@ SLOW_S, VERY_SLOW_S = 0.005, 0.05
 # the disk needed.
 SLOW_WEIGHT = 8
 SLOWNESS_MAX = 3 * SLOW_WEIGHT
+# A second sync of this length on the loop could cause an election, so it counts as very slow whatever its cause.
+BLOCKING_S = 0.25
 
 
 class LogSync:
     """The syncs of one log. After a sync in a thread, `synced()` or `failed(error)` is called on the loop.
 
     `is_disk_busy()` returns whether the node uses the disk for other work now.
+
+    - `began_at`: the monotonic time at which the sync in a thread began; infinity if none is running.
+    - `last_s`: the duration of the last sync.
+    - `usual_s`: the shorter of the last two durations, which ignores a single hang.
     """
 
     __slots__ = (
@@ -48,6 +55,9 @@ class LogSync:
         "_threaded",
         "_times",
         "_wal",
+        "began_at",
+        "last_s",
+        "usual_s",
     )
 
     def __init__(
@@ -68,29 +78,36 @@ class LogSync:
         self._threaded = False
         self._running = False
         self._slowness = 0
+        self.began_at = math.inf
+        self.last_s = self.usual_s = 0.0
         self._done: asyncio.Event | None = None
 
-    def run(self) -> None:
-        """Sync the log now, or start a thread that does. Does nothing if everything is synced. Raises OSError."""
+    def run(self) -> bool:
+        """Sync the log now, or start a thread that does. Does nothing if everything is synced.
+
+        Returns whether the sync has blocked the loop for longer than `BLOCKING_S`. Raises OSError.
+        """
         wal = self._wal
         if self._running or wal.position == wal.synced_position:
-            return
+            return False
         if self._threaded or wal.is_sync_costly or self._is_disk_busy():
             self._start()
-            return
+            return False
         self._judge(*self._timed(wal.sync))
+        return self.last_s > BLOCKING_S
 
     def _timed(self, work: Callable[[], None]) -> tuple[float, float]:
         """Run `work`. Return the seconds that it took, and how many of them it did not wait for a CPU.
 
-        After fast syncs the waiting time is not measured. Then the second number is at most `VERY_SLOW_S`.
+        After fast syncs the waiting time is not measured. Then the second number is at most `VERY_SLOW_S`,
+        unless the first is above `BLOCKING_S`.
         """
         clock = self._env.clock
         if not self._slowness:
             started = clock.monotonic()
             work()
             took_s = clock.monotonic() - started
-            return took_s, min(took_s, VERY_SLOW_S)
+            return took_s, took_s if took_s > BLOCKING_S else min(took_s, VERY_SLOW_S)
         waited, started = clock.cpu_wait_s(), clock.monotonic()
         work()
         took_s = clock.monotonic() - started
@@ -98,6 +115,7 @@ class LogSync:
 
     def _judge(self, took_s: float, disk_s: float) -> None:
         self._times.observe(took_s)
+        self.usual_s, self.last_s = min(self.last_s, took_s), took_s
         if disk_s > SLOW_S:
             self._slowness = SLOWNESS_MAX if disk_s > VERY_SLOW_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
             self._threaded = self._threaded or self._slowness == SLOWNESS_MAX
@@ -109,11 +127,11 @@ class LogSync:
         work = self._wal.start_sync()
         if work is None:
             return
-        self._running = True
+        self._running, self.began_at = True, self._env.clock.monotonic()
         self._env.scheduler.run_in_thread(lambda: self._timed(work), self._ended)
 
     def _ended(self, took: tuple[float, float], error: BaseException | None) -> None:
-        self._running = False
+        self._running, self.began_at = False, math.inf
         if self._done is not None:
             self._done.set()
         if error is not None:

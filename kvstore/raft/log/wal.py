@@ -16,8 +16,9 @@ Rules:
   name, with the batch in it. It is synced and renamed, and then the directory is synced. So one sync serves both.
 - **A segment is removed only after a durable record says so.** If any other segment is missing, it is damage.
 
-`allocate` reserves the space of a segment, so the disk cannot become full in the middle of it. Zeroes are written ahead
-of the records now and then: the sync of a record that overwrites them needs no write to the file system's own journal.
+`allocate` reserves the space of a segment, so the disk cannot become full in the middle of it. A segment never shrinks,
+so a short one is damage. Zeroes are written ahead of the records now and then: the sync of a record that overwrites
+them needs no write to the file system's own journal.
 
 Call everything on the loop. Only two things may run in a thread: removals, and the function that `start_sync` returns.
 The log does not judge entries. The caller must append and truncate by Raft's rules.
@@ -321,14 +322,17 @@ class Wal:
         ahead, as each large batch does, or old segments are being removed."""
         return self._is_removing or self._end_offset + self.position - self._batch_start > self._zeroed_until
 
-    def sync(self) -> None:
-        """Make all changes so far durable, on the loop. Raises OSError; after that, every call does."""
-        work = self.start_sync()
+    def sync(self, *, in_new_segment: bool = False) -> None:
+        """Make all changes so far durable, on the loop. Raises OSError; after that, every call does.
+
+        With `in_new_segment`, a crash leaves either all of these changes or none.
+        """
+        work = self.start_sync(in_new_segment)
         if work is not None:
             work()
             self.finish_sync()
 
-    def start_sync(self) -> Callable[[], None] | None:
+    def start_sync(self, in_new_segment: bool = False) -> Callable[[], None] | None:
         """Take all changes so far as one batch, and return a function that makes them durable. None if there are none.
 
         Run that function once; it may run in a thread. If it raises OSError, the sync failed. Otherwise call
@@ -345,7 +349,7 @@ class Wal:
         self._buffer, self._obsolete = [], []
         batch_bytes = self.position - self._batch_start
         end_offset = self._end_offset + batch_bytes
-        if end_offset > self._segment_bytes and self._end_offset > self._body_start:
+        if (in_new_segment or end_offset > self._segment_bytes) and self._end_offset > self._body_start:
             batch.header = self._header(batch_bytes)
             batch.segment = self._segment_at(self._batch_start)
         else:
@@ -462,8 +466,7 @@ class Wal:
         if self.first_index > max(1, applied_index):
             raise StartupError(
                 f"the state beside {self._directory} ends at entry {applied_index}, and the log begins at "
-                f"{self.first_index}: entries between them are lost. If the state was moved, put it back. Otherwise "
-                "remove this member, empty its data directory and join it again",
+                f"{self.first_index}: entries between them are lost. If the state was moved, put it back",
                 code="state_damaged",
             )
 
@@ -502,6 +505,11 @@ class Wal:
         if segments:
             segments.sort()
             newest = _read_segment(files, segments[-1], None)
+            # The first log of a node is small until consensus opens it, but then it has no records.
+            is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
+            if newest.size_bytes < segment_bytes and not is_unused:
+                why = f"the file ends here, but {segment_bytes} bytes were allocated"
+                raise _damaged(segments[-1].path, newest.size_bytes, why)
             wal = cls(files, directory, newest.header.node_id, segment_bytes)
             try:
                 wal._load(segments, newest, applied_index)
@@ -573,7 +581,7 @@ class Wal:
                     f"{self._segments[-1].path}: cut off at offset {tail.offset_bytes}: {tail.torn_bytes} bytes of a "
                     "batch that was not synced when the node stopped"
                 )
-            file.truncate(tail.offset_bytes)  # so that no part of it can be taken for a record later
+            file.write_at(tail.offset_bytes, [bytes(tail.torn_bytes)])  # so that no part of it can pass for a record
         if file.size() < self._segment_bytes:
             file.allocate(self._segment_bytes)
         if batch_bytes := tail.position - tail.batch_start:
@@ -626,6 +634,7 @@ class _Loaded(NamedTuple):
     body_start: int
     records: list[Record]
     tail: Tail
+    size_bytes: int
 
 
 def _read_segment(files: Files, segment: _Segment, end_position: int | None) -> _Loaded:
@@ -649,7 +658,7 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None) -> 
             f"{FORMAT_VERSION}. Start a newer kvstore on this data directory.",
             code="data_format_newer",
         ) from error
-    return _Loaded(header, body_start, records, tail)
+    return _Loaded(header, body_start, records, tail, len(data))
 
 
 def _damaged(path: str, offset_bytes: int, reason: str) -> StartupError:

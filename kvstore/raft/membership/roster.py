@@ -31,7 +31,17 @@ from kvstore.protocol.model import Member
 from kvstore.raft.membership import proofs
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.members import MEMBERS_MAX, Configuration
-from kvstore.raft.wire.messages import AppendReply, Message, PreVote, PreVoteReply, ReadAck, ReadRequest, TermNotice
+from kvstore.raft.wire.messages import (
+    AppendReply,
+    Message,
+    PreVote,
+    PreVoteReply,
+    ReadAck,
+    ReadRequest,
+    SnapshotRequest,
+    StateDigest,
+    TermNotice,
+)
 from kvstore.raft.wire.transport import Identity
 
 # All members may have been replaced after the end of our log. The limit is needed for a configuration without keys:
@@ -39,7 +49,7 @@ from kvstore.raft.wire.transport import Identity
 UNKNOWN_MAX = MEMBERS_MAX
 _NOWHERE = (0, 0)
 # A learner asks for pre-votes to find out whether it was removed. A pre-vote changes nothing.
-_OF_LEARNERS = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote)
+_OF_LEARNERS = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, SnapshotRequest, StateDigest)
 
 
 def own_identity(config: RaftConfig, node_id: str, key: bytes = b"") -> Identity:

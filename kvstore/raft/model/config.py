@@ -43,7 +43,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `storage_error`: why the storage failed; empty if it works.
     - `common_version`: the version that all members understand; 0 until this node has heard from each of them.
     - `receiving_bytes`: (received, total) of the snapshot that is arriving here; zeroes if there is none.
-    - `alarms`: of a leader, about the peers that cannot catch up (`replicas.py`).
+    - `alarms`: about this node's disk, and about its peers (`protocol/alarms.py`).
     """
 
     role: str

@@ -37,6 +37,10 @@ class StateMachine(Protocol):
     def members(self) -> bytes:
         """The payload of the last applied MEMBERS entry; empty if none was applied yet."""
 
+    @property
+    def damage(self) -> str:
+        """The first damage that any operation has found in the machine's files; empty if there was none."""
+
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
         """Apply the entry after `applied_index`, atomically, and return its result.
 
@@ -58,11 +62,11 @@ class StateMachine(Protocol):
         """Return whether the machine rewrites its files in the background. Cheap enough to ask before every sync."""
 
     def checkpoint(self, path: str) -> Checkpoint:
-        """Flush, then write a consistent and durable copy into the new directory `path`. Runs
+        """Flush, then write a consistent and durable copy into the new directory `path`, and `inspect` it. Runs
         in a thread, beside `apply`."""
 
     def inspect(self, path: str) -> Checkpoint:
-        """Return the description of the checkpoint in `path`. Raises if it is damaged. Runs in a thread."""
+        """Read the whole checkpoint in `path`, and return its position. Raises if it is damaged. Runs in a thread."""
 
     def restore(self, path: str) -> None:
         """Replace the whole state by the checkpoint in `path`. From now on the machine owns that directory."""

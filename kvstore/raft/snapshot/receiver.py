@@ -2,7 +2,7 @@
 
     receiving   chunks are checked and written, in the order in which they arrive
     verifying   every file is synced, read again and compared with the offer's checksum; damaged files are fetched again
-    inspecting  the state machine checks that the directory holds the announced checkpoint
+    inspecting  the state machine verifies every record, and that this is the announced checkpoint
     installing  the node installs it or refuses; if the node is busy, it is asked again
 
 Rules:
@@ -28,7 +28,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from kvstore.protocol.errors import InternalError, KvError, Refused, Unavailable
-from kvstore.raft.model.fsm import Checkpoint, StateMachine
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import describe
 from kvstore.raft.snapshot.messages import Chunk, Done, End, Offer, Want
@@ -143,13 +143,13 @@ class SnapshotReceiver:
     def __init__(
         self,
         env: Environment,
-        machine: StateMachine,
+        inspect: Callable[[str], Checkpoint],
         directory: StateDirectory,
         handler: SnapshotHandler,
         log: Log,
     ) -> None:
         self._env = env
-        self._machine = machine
+        self._inspect = inspect
         self._directory = directory
         self._handler = handler
         self._log = log
@@ -388,7 +388,7 @@ class SnapshotReceiver:
                 inbound.send(Want(tuple(partial.positions)))
             return
         self._worker.run(
-            lambda: self._machine.inspect(partial.path), lambda found, error: self._inspected(partial, found, error)
+            lambda: self._inspect(partial.path), lambda found, error: self._inspected(partial, found, error)
         )
 
     def _inspected(self, partial: _Partial, found: Checkpoint | None, error: BaseException | None) -> None:

@@ -75,7 +75,7 @@ class Snapshots:
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
-        self._receiver = SnapshotReceiver(env, machine, directory, handler, log)
+        self._receiver = SnapshotReceiver(env, lambda path: machine.inspect(path), directory, handler, log)
         transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
 
     def send(self, peer: str, done: Done) -> None:
@@ -93,6 +93,25 @@ class Snapshots:
             self._take(copy)
         copy.peers.add(peer)
         self._recipients[peer] = _Recipient(done, copy)
+
+    def verify(self) -> None:
+        """Take a checkpoint and remove it again, so that the machine finds any damage in its files."""
+        path = self._directory.new_checkpoint()
+
+        def work() -> None:
+            try:
+                self._machine.checkpoint(path)
+            finally:
+                self._env.files.remove_tree(path)
+
+        def done(_: None, error: BaseException | None) -> None:
+            self._directory.release(path)
+            if error is None:
+                self._log.info("scrub has verified all files")
+            else:
+                self._log.error("scrub failed", error=str(error))
+
+        self._worker.run(work, done)
 
     @property
     def taking(self) -> bool:

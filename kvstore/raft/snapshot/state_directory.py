@@ -3,6 +3,9 @@
     CURRENT         the name of the current state, with a checksum; replaced atomically and durably
     state-N         a state: the current one, or one that is being received
     checkpoint-N    a copy that is being sent to a peer
+    DAMAGED         says why the current state must not be opened, until `repair.py` has replaced it
+    repair          where the replacement arrives
+    damaged-N       the files of a damaged state, which stay until an operator deletes them
 
 The pointer `CURRENT` is needed because a directory cannot be renamed over another that is not empty. A directory that
 is neither named by `CURRENT` nor in use is a leftover of a crash, and the next start removes it. So a received snapshot
@@ -14,6 +17,7 @@ This module does not look into those directories.
 from __future__ import annotations
 
 import re
+from itertools import count
 
 import google_crc32c
 
@@ -21,6 +25,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.system.env import Files
 
 _POINTER = "CURRENT"
+_MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
 _FIRST = "state-0"
 _STATE = re.compile(r"state-\d{1,15}")
 _NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
@@ -44,6 +49,9 @@ class StateDirectory:
         """
         if not self._current:
             files, directory = self._files, self._directory
+            if files.exists(marker := f"{directory}/{_MARKER}"):
+                damage = files.read(marker).decode(errors="replace")
+                raise StartupError(f"{damage} (recorded in {marker})", code="state_damaged")
             name = self._read_pointer()
             if not files.exists(f"{directory}/{_POINTER}"):
                 files.make_dirs(directory)
@@ -72,8 +80,7 @@ class StateDirectory:
         others = [other for other in files.list_dir(directory) if _STATE.fullmatch(other) and other != name]
         if others and not files.exists(f"{directory}/{name}"):
             raise StartupError(
-                f"{pointer} names {name}, but there is only {', '.join(others)}; nothing was changed. Put {name} back, "
-                "or remove this member, empty its data directory and join it again",
+                f"{pointer} names {name}, but there is only {', '.join(others)}. If {name} was moved, put it back",
                 code="state_damaged",
             )
         return name
@@ -110,7 +117,7 @@ class StateDirectory:
 
     def leftovers(self) -> list[str]:
         """Return the paths that are neither current nor in use."""
-        kept = {self.current(), f"{self._directory}/{_POINTER}"} | self._in_use
+        kept = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
         paths = [f"{self._directory}/{name}" for name in self._files.list_dir(self._directory)]
         return [path for path in paths if path not in kept]
 
@@ -128,6 +135,41 @@ class StateDirectory:
     def sweep(self) -> None:
         """Remove everything that a crash left behind. Call it at the start, before any path is in use."""
         self.remove_leftovers(self.leftovers())
+
+    def mark_damaged(self, damage: str) -> None:
+        """Record durably that the current state must not be opened again. Raises OSError."""
+        self._files.replace(f"{self._directory}/{_MARKER}", damage.encode())
+
+    def quarantined(self) -> list[str]:
+        """Return the paths of the damaged states that are kept for inspection."""
+        names = self._files.list_dir(self._directory)
+        return [f"{self._directory}/{name}" for name in names if name.startswith(_QUARANTINE)]
+
+    def for_repair(self) -> StateDirectory:
+        """Return an empty directory that can receive the replacement of a damaged state. Raises OSError."""
+        self._files.remove_tree(f"{self._directory}/{_REPAIR}")
+        receiving = StateDirectory(self._files, f"{self._directory}/{_REPAIR}")
+        receiving.current()
+        return receiving
+
+    def replace_damaged(self, path: str, damage: str) -> str:
+        """Make the synced checkpoint in `path` the state, and return where the damaged files are now. Raises OSError.
+
+        The marker is moved last, so that the repair is repeated after a crash at any earlier step.
+        """
+        files, directory, earlier = self._files, self._directory, self.quarantined()
+        kept = next(one for number in count(1) if (one := f"{directory}/{_QUARANTINE}{number}") not in earlier)
+        self.mark_damaged(damage)
+        files.make_dirs(kept)
+        for name in files.list_dir(directory):
+            if name == _POINTER or _STATE.fullmatch(name):
+                files.rename(f"{directory}/{name}", f"{kept}/{name}")
+        files.rename(path, f"{directory}/{_FIRST}")  # the current state if there is no pointer
+        files.sync_dir(directory)
+        files.rename(f"{directory}/{_MARKER}", f"{kept}/{_MARKER}")
+        files.sync_dir(kept)
+        files.sync_dir(directory)
+        return kept
 
     def _fresh(self, kind: str) -> str:
         self.current()  # sets `_current`: its number is taken even if its directory does not exist yet
@@ -151,8 +193,7 @@ def _decode(pointer: str, content: bytes) -> str:
     name = content.decode("ascii", "replace").partition(" ")[0]
     if not _STATE.fullmatch(name) or content != _encode(name):
         raise StartupError(
-            f"{pointer} is damaged, so it is not known which directory beside it holds the state; nothing was "
-            "changed. Remove this member, empty its data directory and join it again",
+            f"{pointer} is damaged, so it is not known which directory beside it holds the state",
             code="state_damaged",
         )
     return name

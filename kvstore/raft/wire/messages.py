@@ -13,6 +13,11 @@ from typing import Annotated, Any, Union
 import msgspec
 from msgspec import Struct
 
+from kvstore.protocol.errors import Refused
+from kvstore.raft.model.fsm import Checkpoint
+
+# Only peers of this version or a later one understand `SnapshotRequest` and `StateDigest`.
+REPAIR_VERSION = 14
 NUMBER_MAX = 1 << 63
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
 # The id of a session or a lease has 47 bits for an index. Only a snapshot lets the index jump. It must leave
@@ -28,6 +33,13 @@ def term_max(wall_ms: int) -> int:
     so a node that is far behind catches up in one step.
     """
     return (1 << 62) + 1000 * wall_ms
+
+
+def check_reachable(checkpoint: Checkpoint, own_term: int, wall_ms: int) -> Refused | None:
+    """Return the refusal of a snapshot whose position no log can have reached, otherwise None."""
+    if checkpoint.term > max(own_term, term_max(wall_ms)) or checkpoint.index > SNAPSHOT_INDEX_MAX:
+        return Refused(f"no log reaches entry {checkpoint.index} of term {checkpoint.term}")
+    return None
 
 
 class MalformedMessage(Exception):
@@ -140,6 +152,21 @@ class ClockReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     wall_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 
 
+class SnapshotRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=15):
+    """My state is damaged: send me yours if it has reached `min_index`. The term is ignored."""
+
+    term: Number
+    min_index: Number
+
+
+class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
+    """This is the digest of my state after the entry `index`. The term is ignored."""
+
+    term: Number
+    index: Number
+    digest: Annotated[bytes, msgspec.Meta(max_length=64)]
+
+
 Message = Union[
     AppendEntries,
     AppendReply,
@@ -155,6 +182,8 @@ Message = Union[
     ReadReply,
     ClockRequest,
     ClockReply,
+    SnapshotRequest,
+    StateDigest,
 ]
 
 _encoder = msgspec.msgpack.Encoder()

@@ -3,7 +3,8 @@
 - `/livez`: 200 while this process responds. If there is no response, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
   no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
-- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
+- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota,
+  and while the disk is stalled.
 - `/metrics`: for Prometheus.
 
 No request changes anything, and no body is read.
@@ -26,6 +27,7 @@ from aiohttp import web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from kvstore.protocol.addresses import is_loopback_address
+from kvstore.protocol.alarms import DISK_STALLED
 from kvstore.protocol.errors import KvError
 from kvstore.server.telemetry.metrics import Observed, registry_of
 from kvstore.server.writes.quota import QUOTA
@@ -131,7 +133,8 @@ class HttpListener:
 
     def alarm(self) -> str:
         """Return the alarm that keeps this node from serving, or "". An alarm about a peer does not."""
-        return f"alarm: {QUOTA}" if QUOTA in self._node.status().alarms else ""
+        own = (one for one in self._node.status().alarms if one.partition(":")[0] in (QUOTA, DISK_STALLED))
+        return next((f"alarm: {alarm}" for alarm in own), "")
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = cast(_Connection, request.protocol)

@@ -9,7 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import CollectorRegistry
 
 from kvstore.protocol import model
-from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
+from kvstore.protocol.alarms import ADVICE
 from kvstore.server.listeners.native import NativeStats
 from kvstore.server.writes.quota import QUOTA
 from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
@@ -21,6 +21,8 @@ class Observed(Protocol):
     """The node, as metrics see it."""
 
     def status(self) -> model.NodeStatus: ...
+
+    def damage_alarms(self) -> tuple[str, ...]: ...
 
     def has_started(self) -> bool: ...
 
@@ -48,7 +50,7 @@ class Observed(Protocol):
     def listener_stats(self) -> NativeStats | None: ...
 
 
-_ALARMS = (QUOTA, TOO_SLOW, SNAPSHOT_FAILED, BACKUP_FAILED, BACKUP_LATE)
+_ALARMS = (QUOTA, *ADVICE, BACKUP_FAILED, BACKUP_LATE)
 STATISTICS = {
     "disk_free_bytes": "Free space on the file system of the data directory.",
     "disk_total_bytes": "Size of the file system of the data directory.",
@@ -89,7 +91,11 @@ class NodeCollector:
         node = self._node
         knows_leader = node.has_started() and bool(node.status().leader)
         yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
-        if not node.has_started():  # it waits for the bootstrap of its cluster
+        alarms = node.status().alarms if node.has_started() else node.damage_alarms()
+        raised = {alarm.partition(":")[0] for alarm in alarms}
+        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
+                        [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
+        if not node.has_started():  # it waits for the bootstrap of its cluster, or for a repair
             return
         status = node.status()
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
@@ -136,9 +142,6 @@ class NodeCollector:
         state = node.state()
         sizes = [((what,), int(state[f"{what}_bytes"])) for what in ("records", "history")]
         yield _labelled("kvstore_size_bytes", "Size of the records, and of the kept history.", ("of",), sizes)
-        raised = {alarm.partition(":")[0] for alarm in status.alarms}
-        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
-                        [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
         for name in ("sessions", "leases", "compacted_revision"):
             yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
         for name, number in node.statistics().items():

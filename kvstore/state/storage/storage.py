@@ -7,13 +7,15 @@ Every storage keeps these rules, and a property test checks them:
   last flush, and perhaps later ones. (It has no write-ahead log, because the Raft log is one.)
 - A scan sees the storage as it was when the scan began.
 - A scan costs what is there, and not what was deleted. If it has to pass many deleted keys once, it may pause.
-- When the disk fails, `StorageFailed` is raised, whatever the library reports.
+- When the disk fails, `StorageFailed` is raised, whatever the library reports. If the files are damaged, `damage` is
+  set as well, so the node learns of it whoever handles the exception.
 
 `RocksStorage` is the real one. Tests have others, which can lose power. None of them knows what the bytes mean.
 """
 
 from __future__ import annotations
 
+import errno
 import math
 from collections.abc import Iterator
 from itertools import chain, groupby, islice
@@ -42,6 +44,7 @@ from kvstore.state.storage.tombstones import Marks, RecentDeletions
 from kvstore.state.storage.undo import Undo
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
+from kvstore.system.env import SystemFiles
 from kvstore.system.files.disk import complete_fsyncs
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace, paced_sorted
@@ -64,6 +67,9 @@ class Batch(Protocol):
 
 class Storage(Protocol):
     """Used from one thread. Only `flush` and `checkpoint` may run in another one, beside all but `close`."""
+
+    damage: str
+    """Describes the first damage that was found in the files; empty if there was none."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
 
@@ -99,6 +105,9 @@ class Storage(Protocol):
 
     def checkpoint(self, path: str) -> None:
         """Write a durable copy into the new directory `path`. It is of some moment during the call."""
+
+    def verify(self) -> None:
+        """Read everything, and check its checksums. Raises `StorageFailed`."""
 
     def close(self) -> None:
         """Release files and locks, also if it raises `StorageFailed`. May be called twice. It need not flush."""
@@ -252,9 +261,10 @@ def _compact_options() -> CompactOptions:
     return options
 
 
-def _failed(what: str, error: Exception) -> StorageFailed:
+def _is_damage(error: Exception, *, is_read: bool) -> bool:
+    """Return whether RocksDB reports a wrong checksum, or cannot read its files for another reason than a shortage."""
     text = str(error)
-    return StorageFailed(errno_in(text), f"{what} failed: {text}")
+    return "Corruption" in text or (is_read and type(error) is Exception and errno_in(text) == errno.EIO)
 
 
 def _gave_up(cursor: Any) -> bool:
@@ -381,11 +391,13 @@ class RocksStorage:
         "_undo",
         "_write_options",
         "_writer",
+        "damage",
     )
 
     _db: Any  # the stub does not know raw mode, in which every key and value is bytes
 
     def __init__(self, path: str, read_only: bool = False, *, open_files_max: int = _OPEN_FILES_MAX) -> None:
+        self._path, self.damage = path, ""
         try:
             if read_only:
                 self._db = _open_to_read(path, open_files_max)
@@ -400,10 +412,9 @@ class RocksStorage:
                 whose = "this process itself" if "current process" in text else "another process"
                 raise StartupError(f"{path} is in use by {whose}", code="data_dir_in_use") from error
             missing = "No such file" in text and "mkdir" not in text
-            if missing or "Corruption" in text or "Invalid argument" in text:
+            if missing or any(status in text for status in ("Corruption", "Invalid argument", "Not implemented")):
                 raise StartupError(f"the state in {path} is damaged: {text}", code="state_damaged") from error
-            raise _failed(f"opening {path}", error) from error
-        self._path = path
+            raise self._failed(f"opening {path}", error) from error
         # `mvcc.Records` caches records that are read by key. So the block cache is only for scans. To put a block there
         # would take a quarter of the time of a read.
         reading = ReadOptions()
@@ -430,7 +441,13 @@ class RocksStorage:
             self._undo_steps(read_only)
         except Exception as error:
             self.close()
-            raise _failed(f"opening {path}", error) from error
+            failure = self._failed("reading", error)
+            raise (StartupError(self.damage, code="state_damaged") if self.damage else failure) from error
+
+    def _failed(self, what: str, error: Exception) -> StorageFailed:
+        if not self.damage and _is_damage(error, is_read=what in ("reading", "scanning")):
+            self.damage = f"the state in {self._path} is damaged: {error}"
+        return StorageFailed(errno_in(str(error)), f"{what} failed: {error}")
 
     def _undo_steps(self, read_only: bool) -> None:
         """Undo the steps of a batch that was not written to its end. If nothing may be written, only hide them."""
@@ -460,14 +477,14 @@ class RocksStorage:
             packed: bytes | None = self._get(key)
             return packed
         except Exception as error:
-            raise _failed("reading", error) from error
+            raise self._failed("reading", error) from error
 
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
         try:
             packed: list[bytes | None] = self._get(keys)  # RocksDB's batched MultiGet
             return packed
         except Exception as error:
-            raise _failed("reading", error) from error
+            raise self._failed("reading", error) from error
 
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
@@ -524,7 +541,7 @@ class RocksStorage:
                     key = pair[0]
                 position = key + b"\0"
         except Exception as error:
-            raise _failed("scanning", error) from error
+            raise self._failed("scanning", error) from error
         finally:
             moment.scans -= 1
             if jumps:
@@ -544,7 +561,7 @@ class RocksStorage:
             if len(lowest) == 2:
                 yield from self._scan_down_to(moment, cursor, lowest[1][0], end)
         except DbClosedError as error:
-            raise _failed("scanning", error) from error
+            raise self._failed("scanning", error) from error
         finally:
             moment.scans -= 1
         yield from reversed(lowest)
@@ -582,7 +599,7 @@ class RocksStorage:
                         return
                     yield position, value
         except Exception as error:
-            raise _failed("scanning", error) from error
+            raise self._failed("scanning", error) from error
         finally:
             if jumps:
                 self._compactor.owe("scans", position, end, jumps * _JUMP_WORK)
@@ -702,7 +719,7 @@ class RocksStorage:
             try:
                 old = dict(zip(changes, self._db.get(list(changes)), strict=True))
             except Exception as error:
-                raise _failed("reading", error) from error
+                raise self._failed("reading", error) from error
             step = _batch_of(changes)
             packed, undo = step.packed(), self._hide()
             packed.put(_undo_key(undo.steps), encoded := undo.add(old))
@@ -741,7 +758,7 @@ class RocksStorage:
             if batch.deleted:
                 self._check_deleted(batch.deleted)
         except Exception as error:
-            raise _failed("writing", error) from error
+            raise self._failed("writing", error) from error
 
     def _check_deleted(self, keys: list[bytes]) -> None:
         """Note the gaps at some of the deleted keys, and let the gaps below them grow."""
@@ -786,21 +803,39 @@ class RocksStorage:
                 "rocksdb_writes_slowed": int(number("actual-delayed-write-rate") + number("is-write-stopped") > 0),
             }
         except Exception as error:
-            raise _failed("reading statistics", error) from error
+            raise self._failed("reading statistics", error) from error
 
     def flush(self) -> None:
         try:
             self._db.flush(True)
             complete_fsyncs(self._path)  # the log that holds the same changes may be deleted next
         except Exception as error:
-            raise _failed("flushing", error) from error
+            raise self._failed("flushing", error) from error
 
     def checkpoint(self, path: str) -> None:
         self.flush()
         try:
             copy_database(self._path, path, _tables_of)
         except Exception as error:
-            raise _failed(f"writing a checkpoint to {path}", error) from error
+            # A compaction may remove a table at any time, but only after the database has stopped listing it.
+            missing = {name for name in self._tables() if not SystemFiles().exists(self._path + name)} & self._tables()
+            if missing and not self.damage:
+                self.damage = f"the state in {self._path} is damaged: {min(missing).lstrip('/')} is missing"
+            raise self._failed(f"writing a checkpoint to {path}", error) from error
+
+    def _tables(self) -> set[str]:
+        return {file["name"] for file in self._db.live_files()}
+
+    def verify(self) -> None:
+        try:
+            cursor = self._cursor(None)
+            is_valid, step = cursor.valid, cursor.next
+            cursor.seek_to_first()
+            while is_valid():
+                step()
+            cursor.status()
+        except Exception as error:
+            raise self._failed("reading", error) from error
 
     def close(self) -> None:
         try:
@@ -811,4 +846,4 @@ class RocksStorage:
         except Exception as error:
             # rocksdict flushes first. After a compaction was broken off, that fails, but it still closes.
             if "Shutdown in progress" not in str(error):
-                raise _failed("closing", error) from error
+                raise self._failed("closing", error) from error

@@ -43,6 +43,8 @@ class _Image(msgspec.Struct, array_like=True):
 class PayloadList:
     """Stores the applied data payloads and their indexes. Its disk has the state of the last flush."""
 
+    damage = ""
+
     def __init__(self, files: FaultyFiles, path: str) -> None:
         self._files = files
         self._path = path

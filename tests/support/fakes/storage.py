@@ -61,6 +61,10 @@ class InMemory:
     """The part of a storage that reads and makes batches. `_check` raises `StorageFailed` if the storage is closed."""
 
     _map: SortedMap
+    damage = ""
+
+    def verify(self) -> None:
+        self._check("reading")
 
     def get(self, key: bytes, /) -> bytes | None:
         self._check("reading")

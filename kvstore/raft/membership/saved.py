@@ -1,0 +1,37 @@
+"""The file `MEMBERS`: a copy of the configuration that the state machine has applied.
+
+A node whose state is damaged needs it to find and authenticate its peers, because the log may have dropped the last
+membership change long ago. An outdated copy is harmless: the node then knows as much as one that was down for a while.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import google_crc32c
+import msgspec
+
+from kvstore.raft.model.fsm import Checkpoint
+from kvstore.system.env import Files
+
+
+class SavedMembers:
+    """`applied` has the configuration and its position in the log. It is empty if the file is missing or damaged."""
+
+    def __init__(self, files: Files, data_dir: str) -> None:
+        self._files, self._path = files, f"{data_dir}/MEMBERS"
+        self.applied = Checkpoint(0, 0, b"")
+        with suppress(FileNotFoundError):
+            content = files.read(self._path)
+            if len(content) > 4 and content == _with_checksum(content[4:]):
+                self.applied = msgspec.msgpack.decode(content[4:], type=Checkpoint)
+
+    def save(self, applied: Checkpoint) -> None:
+        """Write the file if the configuration has changed. May run in a thread. Raises OSError."""
+        if applied.members != self.applied.members:
+            self._files.replace(self._path, _with_checksum(msgspec.msgpack.encode(applied)))
+            self.applied = applied
+
+
+def _with_checksum(body: bytes) -> bytes:
+    return int(google_crc32c.value(body)).to_bytes(4, "big") + body

@@ -1,0 +1,165 @@
+"""Replaces a damaged state with a snapshot from another voter, while the node takes no part in consensus.
+
+Any voter can send the snapshot, because a state contains only committed entries. The repair therefore needs no leader
+and no majority. The snapshot must reach the first entry of this node's log, so that the log continues it.
+
+The log is only read, so term, vote and entries stay. The damaged files remain in place until their replacement is
+verified and durable, and are then kept for inspection. This follows "Protocol-Aware Recovery for Consensus-Based
+Storage" (Alagappan et al., 2018): repair from redundancy, and never forget what was promised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import cycle
+
+from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.membership import proofs
+from kvstore.raft.membership.roster import Roster, own_identity
+from kvstore.raft.membership.saved import SavedMembers
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.fsm import Checkpoint
+from kvstore.raft.model.members import committed_configuration, newest_configuration
+from kvstore.raft.snapshot.receiver import SnapshotReceiver
+from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.raft.wire import messages
+from kvstore.raft.wire.transport import Identity, Purpose, Transport
+from kvstore.system.env import Environment, Log
+from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.timing.countdown import Countdown
+
+# A third damaged state is no accident, and each kept copy takes as much space as the store.
+REPAIRS_MAX = 2
+# The time that a peer has to begin a snapshot before the next peer is asked. A busy peer ignores further requests.
+ASK_EVERY_S = 2.0
+
+
+class Repair:
+    """The repair of one node. `inspect(path)` verifies a checkpoint, as `StateMachine.inspect` does."""
+
+    def __init__(
+        self,
+        config: RaftConfig,
+        env: Environment,
+        data_dir: str,
+        inspect: Callable[[str], Checkpoint],
+        log: Log,
+        damage: str,
+    ) -> None:
+        """Raises OSError, and `StartupError` if the log is damaged too, or if the node must not repair itself."""
+        self.damage, files = damage, env.files
+        self._env, self._log, self._limited_log = env, log, RateLimitedLog(log, env.clock)
+        wal = Wal.open(files, f"{data_dir}/wal", node_id="", read_only=True)
+        self._first_index = max(1, wal.first_index)
+        saved = SavedMembers(files, data_dir).applied
+        known = wal.member_entries, saved.members, (saved.term, saved.index), config.members
+        members, at = newest_configuration(*known)
+        sources = sorted(members.voters - {config.name})
+        if not sources or not config.listen_address:
+            raise _given_up(damage, "This node knows no other copy, and has discarded nothing: restore a backup")
+        self._directory = StateDirectory(files, f"{data_dir}/state")
+        if len(self._directory.quarantined()) >= REPAIRS_MAX:
+            raise _given_up(
+                damage,
+                f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
+                f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
+            )
+        self._sources, self._sender = cycle(sources), ""
+        key = proofs.NodeKey.open(files, env.chance, f"{data_dir}/KEY")
+        self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
+        roster.set_members(members, at, *committed_configuration(*known))
+        self._transport = Transport(env, roster.own, config.listen_address, self, log)
+        self._transport.introduce = lambda peer: key.introduce(roster.own, peer)
+        self._transport.on_refused = self._on_refused
+        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log)
+        self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
+        self._asking = Countdown(env.scheduler.call_later)
+        self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def run(self) -> None:
+        """Return when the state is replaced, which takes as long as no healthy voter can be reached.
+
+        Raises OSError, `StartupError`, and `CancelledError` after `cancel`.
+        """
+        self._log.error("repairing the damaged state", reason=self.damage)
+        try:
+            await self._transport.start()
+            self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
+            self._asking.start(ASK_EVERY_S / 4, self._ask)
+            await self._repaired
+        finally:
+            self._asking.stop()
+            self._receiver.stop()
+            self._transport.stop()
+            await self._receiver.finish()
+
+    def cancel(self) -> None:
+        self._repaired.cancel()
+
+    def _ask(self) -> None:
+        self._asking.start(ASK_EVERY_S, self._ask)
+        if not self._receiver.is_active:
+            peer = next(self._sources)
+            self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", asking=peer)
+            if self._roster.version_of(peer, "") >= messages.REPAIR_VERSION:
+                self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, self._first_index)))
+
+    def _end(self, error: BaseException | None) -> None:
+        if not self._repaired.done():
+            self._repaired.set_exception(error) if error else self._repaired.set_result(None)
+
+    # --- called by the receiver ---------------------------------------------------------------------------------------
+
+    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+        return False
+
+    def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
+        has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
+        if self._repaired.done() or has_other_sender or checkpoint.index < self._first_index:
+            return Unavailable("this node cannot use this snapshot for its repair")
+        if peer not in self._roster.voters:
+            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
+        self._sender = peer
+        return messages.check_reachable(checkpoint, 0, self._env.clock.wall_ms())
+
+    def snapshot_received(
+        self, peer: str, checkpoint: Checkpoint, path: str, finish: Callable[[KvError | None], None]
+    ) -> None:
+        try:
+            kept = self._directory.replace_damaged(path, self.damage)
+        except OSError as error:
+            finish(Unavailable(f"the snapshot cannot be installed here: {error}", code="storage_failed"))
+            self._end(error)
+        else:
+            self._log.warning("the state is repaired", sender=peer, index=checkpoint.index, damaged_files=kept)
+            finish(None)
+            self._end(None)
+
+    # --- called by the transport --------------------------------------------------------------------------------------
+
+    def accept(self, identity: Identity) -> tuple[str, str] | None:
+        refusal = self.judge(identity)
+        if refusal is None and self._roster.note(identity):
+            self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
+        return refusal
+
+    def judge(self, identity: Identity) -> tuple[str, str] | None:
+        return self._roster.judge(identity)
+
+    def _on_refused(self, peer: str, code: str) -> None:
+        if self._roster.is_removed_by(peer, code):
+            self._end(StartupError("this node was removed from the cluster", code="removed_from_cluster"))
+
+    def peer_up(self, name: str) -> None:
+        """Do nothing, because `_ask` runs on a timer."""
+
+    peer_down = peer_drained = peer_up
+
+    def received(self, name: str, body: bytes) -> None:
+        """Drop the message: without a state, this node neither votes nor acknowledges entries."""
+
+
+def _given_up(damage: str, advice: str) -> StartupError:
+    return StartupError(f'{damage}. {advice}. See "Damaged data" in docs/operate/operations.md', code="state_damaged")

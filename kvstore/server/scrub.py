@@ -1,0 +1,62 @@
+"""Reads all data once a day, so that latent damage is found while healthy copies still exist.
+
+A scrub begins on all replicas at the same entry: the first whose log time is in a new interval. It has two steps:
+
+1. The node hashes its records and access keys as of that entry, and exchanges the digest with its peers. A difference
+   raises an alarm. Nothing is repaired, because a bug may have changed the majority.
+2. The node verifies a checkpoint of its files, which bypasses RocksDB's caches. Damage starts a repair.
+"""
+
+from __future__ import annotations
+
+from kvstore.protocol.digests import PagedHash
+from kvstore.raft.node import RaftNode
+from kvstore.state.machine import Machine
+from kvstore.system.env import Environment, Log
+from kvstore.system.timing.countdown import Countdown
+
+# A page takes about 2 ms, so a scrub uses a tenth of a core and hashes 25,000 records a second.
+PAGE_RECORDS, PAGE_EVERY_S = 500, 0.02
+_POLL_S = 1.0
+# Verification is not paced, so each node begins it at a random time within this share of the interval.
+_STAGGER = 0.01
+
+
+class Scrub:
+    """The scrubs of one node."""
+
+    def __init__(self, env: Environment, raft: RaftNode, machine: Machine, log: Log) -> None:
+        self._env, self._raft, self._machine, self._log = env, raft, machine, log
+        self._countdown = Countdown(env.scheduler.call_later)
+
+    def start(self) -> None:
+        self._countdown.start(_POLL_S, self._hash_page, PagedHash())
+
+    def stop(self) -> None:
+        self._countdown.stop()
+
+    def _hash_page(self, hashed: PagedHash) -> None:
+        scan, more = self._machine.scrub, None
+        if scan is not None and scan.records.is_open:  # the installation of a snapshot closes it
+            try:
+                records, more = scan.records.page(PAGE_RECORDS)
+            except OSError as error:  # if that is damage, the storage has recorded it
+                self._log.error("scrub failed", error=str(error))
+        if scan is None or more is None:
+            self._machine.scrub = None
+            self.start()
+            return
+        for record in records:
+            hashed.add(record)
+        if more:
+            self._countdown.start(PAGE_EVERY_S, self._hash_page, hashed)
+            return
+        scan.records.close()
+        self._machine.scrub = None
+        self._log.info("scrub has hashed all records", index=scan.index, records=hashed.count)
+        self._raft.compare_digest(scan.index, hashed.digest() + scan.access_digest)
+        self._countdown.start(self._env.chance.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
+
+    def _verify(self) -> None:
+        self._raft.verify_state()
+        self.start()
