@@ -21,7 +21,7 @@ help:
 	@echo "  make shop             start an empty shop of your own in ./my-shop. The first time: make shop EMAIL=you@example.com"
 	@echo "  make shop RESTORE=DIR rebuild ./my-shop from its backups, with KEYS=FILE and perhaps AT=2030-01-31T13:00:00Z"
 	@echo "                        Add TRIAL=1 to rehearse: that copy has no emails, webhooks, payments or backups"
-	@echo "  make check            lint, types, and the tests nearest to your change: an answer in under a minute"
+	@echo "  make check            lint, types, and the tests nearest to your change: usually under a minute"
 	@echo "  make test             lint, types, and all tests but those of tests/long.txt"
 	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"

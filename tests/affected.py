@@ -47,9 +47,10 @@ def changed_files(since: str = "") -> list[str]:
     for branch in ("HEAD", "origin/main", "main", "HEAD~1"):
         if _git("rev-parse", "--verify", "--quiet", branch, check=False):
             (base,) = _git("merge-base", "HEAD", branch)
-            if found := [*_git("diff", "--name-only", base), *untracked]:
-                return found
-    return []
+            tracked = _git("diff", "--name-only", base)
+            if tracked or any(name.endswith(".py") for name in untracked):  # a stray file must not hide a commit
+                return [*tracked, *untracked]
+    return untracked
 
 
 def _git(*arguments: str, check: bool = True) -> list[str]:

@@ -271,12 +271,11 @@ HANDSHAKE_CODES = frozenset(
         "certificate_wrong_purpose",
     }
 )
-# Refusals that the request is not to blame for, so the same request can succeed later.
+# The cause of these refusals is outside the request, so the same request can succeed later.
 _TRANSIENT_CODES = HANDSHAKE_CODES | {
     "conflict",
     "revision_compacted",  # a request that reads in parts was too slow
     "quota_exceeded",
-    "lease_full",  # records with a TTL share leases, so other clients can fill one
     "too_many_leases",
     "too_many_sessions",
     "backup_behind",

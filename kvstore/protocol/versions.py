@@ -1,6 +1,6 @@
 """The cluster version: the number of the rules by which log entries are applied, and how a cluster moves to new rules.
 
-Version 13 is release 2.0.0. Version 14 applies entries by the same rules, and adds the messages between nodes for
+Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`), and adds the messages for
 repairs and scrubs. `server/upgrade.py` converts older data directories. A rolling upgrade works like this:
 
 - A node tells the others its `VERSION` in the handshake. It has the rules of all versions from `OLDEST` up to this one.

@@ -247,10 +247,21 @@ class LeaseChanges:
     costs the same however many records the lease has.
     """
 
-    __slots__ = ("_base", "_more_keys", "_usage", "attached", "changed", "count", "granted", "now_ms", "rights")
+    __slots__ = (
+        "_base",
+        "_more_keys",
+        "_usage",
+        "attached",
+        "changed",
+        "count",
+        "granted",
+        "now_ms",
+        "rights",
+        "version",
+    )
 
-    def __init__(self, base: Leases) -> None:
-        self._base = base
+    def __init__(self, base: Leases, version: int) -> None:
+        self._base, self.version = base, version
         self.changed: dict[int, Lease | None] = {}  # None: expired or revoked
         self.granted: set[int] = set()  # by this entry
         self.attached: dict[int, dict[bytes, bool]] = {}  # by lease: the keys that came (True) or left (False)
@@ -523,7 +534,8 @@ class LeaseMoves:
             if lease_id in self._new or self._has_room(lease_id, 1000 * end_s, size_bytes):
                 self._move(lease_id, 1, size_bytes)
                 return lease_id
-        raise Refused("too many records end at this time; try again, or use another ttl", code="lease_full")
+        code = "too_many_leases" if changes.version >= 14 else "lease_full"  # unlike a full lease, this is transient
+        raise Refused("too many records end at this time; try again, or use another ttl", code=code)
 
     def finish(self) -> None:
         """Grant the new shared leases. Call it when the request cannot be refused any more, before its writes."""

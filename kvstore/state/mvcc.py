@@ -612,7 +612,7 @@ class Overlay:
     def __init__(self, base: Records, leases: Leases, access: Access, version: int, *, is_entry: bool = False) -> None:
         self._base = base
         self.access = access
-        self.leases = LeaseChanges(leases)
+        self.leases = LeaseChanges(leases, version)
         self._base_revision = base.revision
         self.revision = base.revision
         self.version = version

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.verify.history import git
+from tests.repository.test_verify import commit
 from tests.support.imports import ROOT
 
 # `tests/conftest.py` knows this name as that of a slow file.
@@ -20,15 +21,17 @@ EDITED = "tests/cluster/test_edited.py"
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"),
+    ("options", "is_committed", "expected"),
     [
-        ([], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {NEAR}::test_near"]),
-        (["--seconds", "0"], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
-        (["--modules", "0"], [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
+        ([], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {NEAR}::test_near"]),
+        (["--seconds", "0"], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
+        (["--modules", "0"], True, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
     ],
-    ids=["default", "no time", "no modules"],
+    ids=["default", "no time", "no modules, and committed"],
 )
-def test_a_broken_test_file_fails_the_check(tmp_path: Path, options: list[str], expected: list[str]) -> None:
+def test_a_broken_test_file_fails_the_check(
+    tmp_path: Path, options: list[str], is_committed: bool, expected: list[str]
+) -> None:
     shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
     for name in (".gitignore", "pyproject.toml", "tests/__init__.py", "tests/affected.py", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
@@ -38,11 +41,13 @@ def test_a_broken_test_file_fails_the_check(tmp_path: Path, options: list[str], 
     (tmp_path / EDITED).write_text("def test_good(): pass\n")
     (tmp_path / NEAR).write_text("import tests.helper\ndef test_near(): pass\n")
     git(tmp_path, "init", "-q")
-    git(tmp_path, "add", "-A")
-    git(tmp_path, "-c", "user.name=A", "-c", "user.email=a@example.com", "commit", "-qm.", "--no-gpg-sign")
+    commit(tmp_path)
 
     (tmp_path / "tests/helper.py").touch()
     (tmp_path / EDITED).write_text("def test_broken(): assert False\ndef test_good(): pass\n")
+    if is_committed:
+        commit(tmp_path)
+        (tmp_path / "notes.txt").touch()
     command = ["env", "PYTEST_ADDOPTS=-vv", sys.executable, "-m", "tests.affected", *options]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
 import kvstore
-from tests.campaigns.verify import NOT_RUN, history, page
+from tests.campaigns.verify import NOT_RUN, history, page, runner
 from tests.campaigns.verify.campaigns import CAMPAIGNS, Campaign
 from tests.campaigns.verify.history import git
 from tests.campaigns.verify.runner import Choices, verify
@@ -50,6 +51,7 @@ def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys
     assert [(row[0], row[1], row[4], row[-1]) for row in rows(root)] == [
         ("passed", head, str(success.seed), "**1** of 2"),
         ("**failed**: exit code 1", head, str(failure.seed), f"`{replay}`"),
+        ("passed", head, str(success.seed), f"`{success.replay}`"),
     ]
 
 
@@ -62,6 +64,17 @@ def test_a_partial_or_skipped_run_does_not_replace_a_failure(root: Path) -> None
     result, tested, _, _, seed, _, failed_runs = rows(root)[0]
     assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
     assert tested.endswith(" with changes")
+    assert [row[0] for row in rows(root)[1:]] == ["**failed**: exit code 1", "a partial run passed"]
+
+
+def test_a_run_that_is_killed_stays_on_the_page(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "_execute", lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            verify(root, [FLAKY], Choices())
+    (root / ".verify/fixed").touch()
+    verify(root, [FLAKY], Choices())
+    assert [row[0] for row in rows(root)] == ["passed", "unfinished", "passed"]
 
 
 def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

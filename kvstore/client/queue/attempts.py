@@ -15,13 +15,24 @@ from typing import Final
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.protocol.errors import Conflict, KvError, Refused
+from kvstore.protocol.errors import HANDSHAKE_CODES, Conflict, KvError, Refused
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 
 # Of the results that one worker has under way. The store applies them in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
 INTERRUPTED: Final = "interrupted"
 CONFLICTS: Final = ("conflict", "revision_compacted")  # the codes of a transaction that others have overtaken
+
+
+def affects_all_workers(refused: Refused) -> bool:
+    """Return whether a refusal is like an outage of the store, as when it is full, and so is not a failed attempt.
+
+    A refused connection is not: it may be the handler's own, to another cluster. If it is the worker's, the attempt
+    cannot be recorded anyway.
+    """
+    return refused.is_transient and refused.code not in HANDSHAKE_CODES
+
+
 # An attempt fails after this many conflicts. That is as often as `run_transaction` tries by default.
 _CONFLICTS_MAX: Final = 32
 # A slow handler gets fewer, because it calls other systems each time, and other writers wait for its write intents.

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from kvstore.client.queue.attempts import affects_all_workers
 from kvstore.client.queue.dispatch import PAUSE_MAX_S, PAUSE_S, Dispatcher
 from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
@@ -116,7 +117,7 @@ class Member:
                 if not await self._balance():
                     return
             except KvError as error:  # running jobs go on as long as the lease does
-                if isinstance(error, Refused) and error.is_transient:  # a full store is full for all workers
+                if isinstance(error, Refused) and affects_all_workers(error):
                     self._unbalanced_since_ms = None
                 self._warn(error)
                 await asyncio.sleep(PAUSE_S)

@@ -25,7 +25,16 @@ import msgspec
 
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.queue import jobs
-from kvstore.client.queue.attempts import CONFLICTS, INTERRUPTED, Again, Ending, JobLost, JobRun, Park
+from kvstore.client.queue.attempts import (
+    CONFLICTS,
+    INTERRUPTED,
+    Again,
+    Ending,
+    JobLost,
+    JobRun,
+    Park,
+    affects_all_workers,
+)
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
@@ -286,7 +295,7 @@ class Worker:
             if refused.code in CONFLICTS:
                 self._log_job(logging.WARNING, "job has had repeated conflicts", job, why=str(refused))
                 return await self._again(run, self.CONFLICT, detail=str(refused)), self.CONFLICT
-            if refused.is_transient:  # like an outage, this is not a failed attempt
+            if affects_all_workers(refused):
                 raise
             self._log_job(logging.ERROR, "job refused", job, refused)
             return await self._again(run, self.STORE_REFUSED, detail=str(refused)), self.STORE_REFUSED
@@ -339,7 +348,7 @@ class Worker:
                 if await run._end(compare, [parked, *also]):
                     return Ending.PARKED
             except Refused as refused:
-                if refused.is_transient:
+                if affects_all_workers(refused):
                     raise
                 attempts_max, why = queue.attempts_max, str(refused)  # the store will refuse the same writes again
                 break

@@ -82,6 +82,7 @@ class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
     last_index: int
     last_term: int
     first_batch_bytes: int  # length of the records that were synced before the segment got its name
+    allocated_bytes: int = 0  # the file is never shorter. Version 2.0.0 did not write this field, and ignores it
 
 
 class Damaged(Exception):

@@ -456,7 +456,8 @@ class Wal:
         """Return the header of a segment that begins with the buffer."""
         term, voted_for, last_index, last_term = self._before
         kept = self._segments[0].start_position if self._segments else self._batch_start
-        return SegmentHeader(self.node_id, self._batch_start, kept, term, voted_for, last_index, last_term, batch_bytes)
+        start, size = self._batch_start, self._segment_bytes
+        return SegmentHeader(self.node_id, start, kept, term, voted_for, last_index, last_term, batch_bytes, size)
 
     def check_continues(self, applied_index: int) -> None:
         """Check that this log can continue a state that ends at entry `applied_index`; 0 means an empty state.
@@ -505,11 +506,15 @@ class Wal:
         if segments:
             segments.sort()
             newest = _read_segment(files, segments[-1], None)
-            # The first log of a node is small until consensus opens it, but then it has no records.
+            # The first log of a node is small, and has no records. It is created again with its full size.
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
-            if newest.size_bytes < segment_bytes and not is_unused:
-                why = f"the file ends here, but {segment_bytes} bytes were allocated"
+            allocated_bytes = newest.header.allocated_bytes or segment_bytes
+            if newest.size_bytes < allocated_bytes and not is_unused:
+                why = f"the file ends here, but {allocated_bytes} bytes were allocated"
                 raise _damaged(segments[-1].path, newest.size_bytes, why)
+            if is_unused and newest.size_bytes < segment_bytes and not read_only:
+                segments, node_id = [], newest.header.node_id
+        if segments:
             wal = cls(files, directory, newest.header.node_id, segment_bytes)
             try:
                 wal._load(segments, newest, applied_index)

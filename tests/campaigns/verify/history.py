@@ -1,4 +1,7 @@
-"""The history of `make verify`: one line of JSON for each run. Lines are appended, and never changed or removed."""
+"""The history of `make verify`: lines of JSON that are appended, and never changed or removed.
+
+A run is recorded as unfinished when it begins, and again when it ends, so even a run that was killed leaves a trace.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ import msgspec
 FOLDER: Final = Path(".verify")
 HISTORY: Final = FOLDER / "history.jsonl"
 
-Result = Literal["passed", "failed", "interrupted", "not run"]
+Result = Literal["passed", "failed", "unfinished", "not run"]
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,10 +31,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     size: float | None  # in the campaign's unit; None if it has only one size
     options: str  # appended to the campaign's command
     is_full: bool  # it had at least the default size, and no options, which may leave something out
-    duration_s: int
-    result: Result
+    duration_s: int = 0
+    result: Result = "unfinished"
     reason: str = ""  # why it failed or was not run
-    log: str = ""  # the copy of its output, which is kept if it failed or was interrupted
+    log: str  # the path of its output, which is deleted if it passes
 
     @property
     def replay(self) -> str:
@@ -56,7 +59,7 @@ def read(root: Path) -> list[Run]:
             runs += [msgspec.json.decode(line, type=Run)] if line else []
         except msgspec.DecodeError as error:
             sys.exit(f"{HISTORY}:{number} is damaged ({error}). Repair or delete that line, then try again")
-    return sorted(runs, key=lambda run: run.date)
+    return sorted({(run.campaign, run.date): run for run in runs}.values(), key=lambda run: run.date)
 
 
 def git(root: Path, *arguments: str) -> str:

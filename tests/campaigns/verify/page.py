@@ -20,7 +20,7 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
     """Return the page: the latest result of each campaign, and all failures since the previous release."""
     runs, units = history.read(root), {campaign.name: campaign.unit for campaign in campaigns}
     since, released = _previous_release(root)
-    recent = [run for run in runs if run.date >= released and run.result in ("passed", "failed")]
+    recent = [run for run in runs if run.date >= released and run.result != "not run"]
     failures = [run for run in recent if run.result == "failed"]
     latest = []
     for name in units:
@@ -28,7 +28,11 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
         cells = [f"`{name}`", "not run", *[""] * 5] if run is None else _cells(run, units[name])
         failed, total = (sum(run.campaign == name for run in some) for some in (failures, recent))
         latest.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
-    failed_rows = [[*_cells(run, units.get(run.campaign, "")), f"`{run.replay}`"] for run in failures]
+    rows, troubled = [], set()
+    for run in recent:
+        if run.result != "passed" or run.campaign in troubled:
+            (troubled.discard if run.result == "passed" else troubled.add)(run.campaign)
+            rows.append([*_cells(run, units.get(run.campaign, "")), f"`{run.replay}`"])
     return f"""# Campaign results
 
 `.venv/bin/python -m tests.campaigns.verify --write-page` generates this page for each release, from the history of
@@ -42,7 +46,10 @@ A result applies to the commit beside it. The last column counts the failed runs
 
 ## Failures since {since}
 
-{_table((*_COLUMNS, "replay on that commit"), failed_rows) if failures else "None."}
+These are all failed runs, each with the next run that passed. Unfinished runs are included, because they may have been
+stopped after a failure. If a run had options, they are in the history.
+
+{_table((*_COLUMNS, "replay on that commit"), rows) if rows else "There were none."}
 """
 
 

@@ -9,13 +9,14 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from tests.campaigns.verify import NOT_RUN, history
 from tests.campaigns.verify.campaigns import Campaign
@@ -43,11 +44,11 @@ class Choices(NamedTuple):
 def verify(root: Path, campaigns: Sequence[Campaign], choices: Choices) -> int:
     """Run the campaigns, and return the exit code: `INTERRUPTED`, 1 if one failed, `NOT_RUN` if one could not run,
     or 0."""
-    (root / FOLDER / "failures").mkdir(parents=True, exist_ok=True)
+    (root / FOLDER / "logs").mkdir(parents=True, exist_ok=True)
     names: dict[Result, list[str]] = {}
     for place, campaign in enumerate(campaigns):
         title = f"[{place + 1}/{len(campaigns)}] {campaign.name}:"
-        # Two runs of one campaign would share its log, and its files in build/.
+        # Two runs of one campaign would share its files in build/.
         with (root / FOLDER / f"{campaign.name}.lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -57,11 +58,12 @@ def verify(root: Path, campaigns: Sequence[Campaign], choices: Choices) -> int:
             else:
                 result = _run(root, campaign, choices, title, shows_output=len(campaigns) == 1).result
         names.setdefault(result, []).append(campaign.name)
-        if result == "interrupted":
-            print("To continue: make verify", "NAME=" + shlex.quote(" ".join(one.name for one in campaigns[place:])))
+        if result == "unfinished":
+            if len(campaigns) > 1:
+                print("To continue: make verify NAME=" + shlex.quote(" ".join(one.name for one in campaigns[place:])))
             break
     print("; ".join(f"{result}: {', '.join(some)}" for result, some in names.items()))
-    return INTERRUPTED if "interrupted" in names else 1 if "failed" in names else NOT_RUN if "not run" in names else 0
+    return INTERRUPTED if "unfinished" in names else 1 if "failed" in names else NOT_RUN if "not run" in names else 0
 
 
 def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_output: bool) -> Run:
@@ -71,26 +73,25 @@ def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_
     size = (choices.size or campaign.size) if campaign.size else None
     share = size / campaign.size if size else 1.0
     command = f"{campaign.command.format(size=f'{size or 0:.15g}', seed=seed)} {choices.options}"
-    log = root / FOLDER / f"{campaign.name}.log"
-    log.write_bytes(b"")
-    plan = f"a full run takes about {campaign.minutes} min; the log is {log.relative_to(root)}"
+    (commit, is_modified), date, began_s = _checkout(root), datetime.now(UTC), time.monotonic()
+    run = Run(
+        campaign=campaign.name, commit=commit, is_modified=is_modified, date=date, seed=seed, size=size,
+        options=choices.options, is_full=share >= 1.0 and not choices.options,
+        log=f"{FOLDER}/logs/{campaign.name}-{date:%Y%m%d-%H%M%S-%f}.log",
+    )  # fmt: skip
+    history.append(root, run)
+    plan = f"a full run takes about {campaign.minutes} min; the log is {run.log}"
     print(title, plan if seed is None else f"seed {seed}; {plan}", flush=True)
 
-    (commit, is_modified), date, began_s = _checkout(root), datetime.now(UTC), time.monotonic()
+    log = root / run.log
+    log.touch()
     try:
         result, reason = _attempt(root, campaign, command, log, _LIMIT_S * max(1.0, share), shows_output)
     except KeyboardInterrupt:
-        result, reason = "interrupted", ""
-    copy = ""
-    if result in ("failed", "interrupted"):  # the next run overwrites the log
-        prefix = f"{campaign.name}-{date:%Y%m%d-%H%M}-"
-        with tempfile.NamedTemporaryFile(dir=log.parent / "failures", prefix=prefix, suffix=".log", delete=False) as to:
-            copy = str(Path(shutil.copyfile(log, to.name)).relative_to(root))
-    run = Run(
-        campaign=campaign.name, commit=commit, is_modified=is_modified or _checkout(root) != (commit, False), date=date,
-        seed=seed, size=size, options=choices.options, is_full=share >= 1.0 and not choices.options,
-        duration_s=round(time.monotonic() - began_s), result=result, reason=reason, log=copy,
-    )  # fmt: skip
+        result, reason = "unfinished", "interrupted"
+    is_modified = is_modified or _checkout(root) != (commit, False)
+    duration_s = round(time.monotonic() - began_s)
+    run = replace(run, is_modified=is_modified, duration_s=duration_s, result=result, reason=reason)
     history.append(root, run)
 
     if result == "failed" and not shows_output:
@@ -98,13 +99,16 @@ def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_
     print(title, f"{result}: {reason}" if reason else f"{result} after {run.duration_s} s", flush=True)
     if result == "failed":
         options = f" OPTIONS={shlex.quote(run.options)}" if run.options else ""
-        print(f"    The log is kept in {copy}\n    To replay: {run.replay}{options}", flush=True)
+        print(f"    The log is kept in {run.log}\n    To replay: {run.replay}{options}", flush=True)
+    elif result == "passed":
+        log.unlink()
     return run
 
 
 def _checkout(root: Path) -> tuple[str, bool]:
-    """Return the current commit, and whether the files differ from it."""
-    changes = git(root, "status", "--porcelain", "--untracked-files=normal")
+    """Return the current commit, and whether the files differ from it, apart from the pages that campaigns write."""
+    generated = ":!docs/verified.md", ":!docs/develop/mutants.md"
+    changes = git(root, "status", "--porcelain", "--untracked-files=normal", "--", ".", *generated)
     return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
 
 

@@ -267,19 +267,29 @@ async def test_a_failure_in_a_task_group_of_the_handler_counts_as_an_attempt(
     assert [(parked.code, parked.job.attempt) for parked in await parked_in(store)] == [("internal", 2)]
 
 
-@pytest.mark.parametrize("code", ["quota_exceeded", "unauthenticated"])
-async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(
-    store: kvstore.Client, code: str
-) -> None:
+async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(store: kvstore.Client) -> None:
     times_s: list[float] = []
 
     async def refused(run: JobRun) -> None:
         times_s.append(time.monotonic())
         if len(times_s) <= 5:
-            raise kvstore.Refused("a transient refusal, which is not a failed attempt", code=code)
+            raise kvstore.Refused("the store is full", code="quota_exceeded")
         await counted(run)
 
     async with working(store, kind=refused):
         await store.txn(success=[QUEUE.put("kind", "a")])
         await all_done(store)
     assert times_s[5] - times_s[4] > 0.1  # the first pause is 0.01 s here
+
+
+@pytest.mark.parametrize("code", ["unauthenticated", "lease_full"])
+async def test_a_refusal_that_concerns_only_the_handler_counts_as_an_attempt(
+    store: kvstore.Client, hurried: None, code: str
+) -> None:
+    async def refused(run: JobRun) -> None:
+        raise kvstore.Refused("from the handler's own client or lease", code=code)
+
+    async with working(store, kind=refused):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await all_done(store)
+    assert [parked.code for parked in await parked_in(store)] == ["store_refused"]

@@ -25,7 +25,7 @@ from tests.support.stores import embedded_store
         ("revision_compacted", "contended"),
         ("conflict", "contended"),
         ("too_many_sessions", "store_unavailable"),
-        ("lease_full", "store_unavailable"),
+        ("lease_full", None),
         ("wrong_cluster", "store_unavailable"),
         ("unauthenticated", "store_unavailable"),
         ("certificate_revoked", "store_unavailable"),

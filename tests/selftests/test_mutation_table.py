@@ -1,0 +1,51 @@
+"""A mutant that survives, crashes the simulation, or fails only with an unsound seed does not count as caught."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.campaigns.simulation.faults.mutants import Mutant
+from tests.campaigns.simulation.report.mutation_table import (
+    Trial,
+    try_all,
+)
+from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
+from tests.campaigns.simulation.report.pool import RAISED
+
+EARLY, LATE, NEVER, RAISES = (
+    Mutant(name, "G1a", "Breaks it.", lambda _patches: None) for name in ("early", "late", "never", "raises")
+)
+_CAUGHT_AT = {"early": 1, "late": 4}
+UNSOUND = 3  # a seed at which the unchanged product fails
+
+
+def run(options: Options) -> Outcome:
+    """Run one seed. Each mutant is caught from its own seed on. One mutant raises inside the simulation, and
+    one seed fails for all."""
+    if options.mutant == "raises":
+        raise RuntimeError("a bug of the simulation")
+    outcome = Outcome(options=options, counts=Counts(), at_s=12.34)
+    if options.seed == UNSOUND or options.seed >= _CAUGHT_AT.get(options.mutant, 100):
+        outcome.rule = "log matching"
+    return outcome
+
+
+@pytest.mark.parametrize("jobs", [1, 2])
+def test_a_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
+    over: list[str] = []
+    trials = [Trial(mutant) for mutant in (EARLY, LATE, NEVER, RAISES)]
+    failed = try_all(run, trials, 6, jobs, lambda trial: over.append(trial.mutant.name))
+    caught = {trial.mutant.name: trial.caught.options.seed if trial.caught else None for trial in trials}
+    assert caught == {"early": 1, "late": 4, "never": None, "raises": None}
+    assert sorted(over) == ["early", "late", "never", "raises"]
+    assert [outcome.rule for outcome in trials[3].odd] == [RAISED] * 6
+    assert [outcome.options.seed for outcome in trials[1].odd] == [UNSOUND]
+    assert len(trials[1].tried) <= 4 + jobs, "after a catch, only the runs that had begun are completed"
+    assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(UNSOUND, "")]
+
+
+def test_without_a_search_a_stale_seed_catches_nothing() -> None:
+    """A seed at which the unchanged product fails is also stale."""
+    trials = [Trial(EARLY, recorded=UNSOUND), Trial(LATE, recorded=2), Trial(NEVER)]
+    try_all(run, trials, 0, 1, lambda _trial: None)
+    assert [(trial.tried, trial.caught) for trial in trials] == [([UNSOUND], None), ([2], None), ([], None)]
