@@ -112,6 +112,32 @@ tests:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: follower_too_slow}
             exp_annotations:
               summary: "A node cannot catch up (follower_too_slow). `kvstore status` names it"
+  - name: KvstoreNodeStalled
+    interval: 15s
+    input_series:
+      - series: 'kvstore_alarm{instance="10.0.0.1:7441", job="kvstore", alarm="disk_stalled"}'
+        values: 0x8 1x20
+    alert_rule_test:
+      - {alertname: KvstoreNodeStalled, eval_time: 3m}
+      - alertname: KvstoreNodeStalled
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: disk_stalled}
+            exp_annotations:
+              summary: "A node makes no progress (disk_stalled). `kvstore health` names it"
+  - name: KvstoreDamage
+    interval: 15s
+    input_series:
+      - series: 'kvstore_alarm{instance="10.0.0.1:7441", job="kvstore", alarm="state_damaged"}'
+        values: 0x8 1x20
+    alert_rule_test:
+      - {alertname: KvstoreDamage, eval_time: 2m}
+      - alertname: KvstoreDamage
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: state_damaged}
+            exp_annotations:
+              summary: "Data on a node was damaged or lost (state_damaged). `kvstore health` says what to do"
   - name: KvstoreWritesWait
     interval: 15s
     input_series:

@@ -53,8 +53,8 @@ class Scrub:
             return
         scan.records.close()
         self._machine.scrub = None
-        self._log.info("scrub has hashed all records", index=scan.index, records=hashed.count)
         self._raft.compare_digest(scan.index, hashed.digest() + scan.access_digest)
+        self._log.info("scrub has hashed all records", index=scan.index, records=hashed.count)
         self._countdown.start(self._env.chance.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:

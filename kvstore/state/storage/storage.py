@@ -46,6 +46,7 @@ from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
 from kvstore.system.env import SystemFiles
 from kvstore.system.files.disk import complete_fsyncs
+from kvstore.system.manifest import check_manifest, single_table
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace, paced_sorted
 
@@ -107,7 +108,7 @@ class Storage(Protocol):
         """Write a durable copy into the new directory `path`. It is of some moment during the call."""
 
     def verify(self) -> None:
-        """Read everything, and check its checksums. Raises `StorageFailed`."""
+        """Read all flushed data, also what is deleted, and check its checksums. Raises `StorageFailed`."""
 
     def close(self) -> None:
         """Release files and locks, also if it raises `StorageFailed`. May be called twice. It need not flush."""
@@ -234,10 +235,24 @@ def _options(open_files_max: int) -> Options:
 
 def _open_to_read(path: str, open_files_max: int) -> Any:
     """Open a database to read. That holds the interpreter, so tables are opened only when they are needed."""
+    check_manifest(path)
     options = Options(raw_mode=True)
     options.set_max_open_files(open_files_max)
     options.set_skip_stats_update_on_db_open(True)
     return Rdict(path, options, {"default": options}, access_type=AccessType.read_only())
+
+
+def _read_all(path: str) -> None:
+    db = _open_to_read(path, _OPEN_FILES_MAX)
+    try:
+        cursor = db.iter()
+        cursor.seek_to_first()
+        while cursor.valid():
+            cursor.next()
+        cursor.status()
+    finally:
+        cursor = None  # it keeps the table open
+        db.close()
 
 
 def _tables_of(path: str) -> set[str]:
@@ -402,6 +417,7 @@ class RocksStorage:
             if read_only:
                 self._db = _open_to_read(path, open_files_max)
             else:
+                check_manifest(path)
                 options = _options(open_files_max)
                 # Without the family's name, rocksdict would open an existing database with the options that RocksDB has
                 # written beside it, and with a block cache of 8 MiB.
@@ -828,12 +844,9 @@ class RocksStorage:
 
     def verify(self) -> None:
         try:
-            cursor = self._cursor(None)
-            is_valid, step = cursor.valid, cursor.next
-            cursor.seek_to_first()
-            while is_valid():
-                step()
-            cursor.status()
+            for table in self._db.live_files():
+                with single_table(self._path, table["name"].lstrip("/"), table["size"]) as path:
+                    _read_all(path)
         except Exception as error:
             raise self._failed("reading", error) from error
 

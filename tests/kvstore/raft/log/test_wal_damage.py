@@ -284,7 +284,7 @@ def test_a_hole_in_a_synced_batch_is_refused_and_in_the_last_one_cut() -> None:
             assert open_wal(damaged, segment_bytes=1 << 14).last_index == index - 1
 
 
-def test_a_segment_cut_short_is_refused_unless_it_is_the_last_batch() -> None:
+def test_a_segment_cut_short_is_refused() -> None:
     files = FaultyFiles()
     wal = write_log(files)
     add_last_batch(wal)
@@ -297,10 +297,8 @@ def test_a_segment_cut_short_is_refused_unless_it_is_the_last_batch() -> None:
             assert caught.value.code == "wal_damaged"
     newest = max(image)
     for size in range(len(image[newest])):
-        opened = try_to_open(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
-        if isinstance(opened, StartupError):
-            continue
-        assert opened.entries == expected(opened.last_index)
+        with pytest.raises(StartupError, match="wal_damaged"):
+            open_wal(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
 
 
 def test_old_bytes_after_the_end_of_a_log_do_not_count_as_records() -> None:

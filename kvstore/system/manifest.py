@@ -1,0 +1,69 @@
+"""Reads and writes just enough of RocksDB's manifest to verify a database, which rocksdict has no call for.
+
+A manifest consists of blocks of records. A record has a checksum, a length, a type, and a list of tagged fields.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import google_crc32c
+
+_BLOCK_BYTES = 32 * 1024
+_HEADER = struct.Struct("<IHB")
+_WHOLE_RECORD, _TYPE_MAX = 1, 4
+_LOG_NUMBER, _NEXT_FILE_NUMBER, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7
+
+
+def check_manifest(path: str) -> None:
+    """Raise OSError if a record in the manifest of the database in `path` has an impossible type.
+
+    RocksDB reads the type before it verifies the checksum, and loops for ever on some types, holding the GIL.
+    """
+    content = b""
+    with suppress(OSError, ValueError):  # RocksDB reports these itself
+        content = Path(path, Path(path, "CURRENT").read_text().strip()).read_bytes()
+    for block in range(0, len(content), _BLOCK_BYTES):
+        offset = block
+        while offset + _HEADER.size <= min(block + _BLOCK_BYTES, len(content)):
+            _, length, kind = _HEADER.unpack_from(content, offset)
+            if kind > _TYPE_MAX:
+                raise OSError(errno.EIO, f"Corruption: the manifest has a record of type {kind} at offset {offset}")
+            offset += _HEADER.size + length
+
+
+@contextmanager
+def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
+    """Yield the path of a temporary database that consists of one table of the database in `path`. Raises OSError.
+
+    A scan of the whole database skips the blocks that a newer table has deleted as a range. A compaction still reads
+    them, so damage there would be copied by a snapshot, and stop its receiver later.
+    """
+    number = int(Path(name).stem)
+    fields = _varints(_LOG_NUMBER, 0, _NEXT_FILE_NUMBER, number + 1, _LAST_SEQUENCE, 2**55)
+    fields += _varints(_NEW_FILE, 0, number, size_bytes)
+    for key in (b"", b"\xff" * 16):  # bounds around all keys, each followed by a sequence number and a type
+        fields += _varints(len(key) + 8) + key + bytes(8)
+    crc = google_crc32c.value(bytes([_WHOLE_RECORD]) + fields)
+    masked = ((crc >> 15 | crc << 17) + 0xA282EAD8) % 2**32
+    with tempfile.TemporaryDirectory(dir=path) as directory:
+        os.symlink(f"../{name}", f"{directory}/{name}")
+        Path(directory, "MANIFEST-000000").write_bytes(_HEADER.pack(masked, len(fields), _WHOLE_RECORD) + fields)
+        Path(directory, "CURRENT").write_text("MANIFEST-000000\n")
+        yield directory
+
+
+def _varints(*numbers: int) -> bytes:
+    encoded = bytearray()
+    for number in numbers:
+        while number >= 0x80:
+            encoded.append(number & 0x7F | 0x80)
+            number >>= 7
+        encoded.append(number)
+    return bytes(encoded)

@@ -1,0 +1,159 @@
+"""Nodes that are alive, but whose disk hangs, is slow, or has lost entries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from kvstore.raft.node import RaftNode
+from kvstore.system.env import Environment
+from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.fixtures import Answer
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.network import VirtualTime
+
+HANG_S = 50.0
+
+
+class Threads:
+    """The scheduler of one node. Work in a thread takes `seconds`, and a flush takes `flush_s` more."""
+
+    def __init__(self, time: VirtualTime) -> None:
+        self._time = time
+        self.call_soon, self.call_later = time.call_soon, time.call_later
+        self.seconds = self.flush_s = 0.0
+
+    def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        result = work()
+        is_sync = isinstance(result, tuple)  # it returns its duration
+        took_s = self.seconds if is_sync else self.seconds + self.flush_s
+        self._time.call_later(took_s, done, (took_s, took_s) if is_sync else result, None)
+
+
+class SickCluster(Cluster):
+    """A cluster whose nodes always sync in a thread."""
+
+    def __init__(self, voters: str = "abc", seed: int = 1) -> None:
+        super().__init__(voters, seed=seed)
+        self.threads = {name: Threads(self.time) for name in voters}
+        self.start(*voters)
+        self.lead("a")
+        self.commit("first")
+        self.time.advance(2.0)
+
+    def environment(self, name: str) -> Environment:
+        return Environment(self.time, self.chance, self.threads[name], self.network.host(name), self.disk(name))
+
+    def start(self, *names: str, **options: Any) -> list[RaftNode]:
+        nodes = super().start(*names, **options)
+        for name in names:
+            self.machine(name).is_compacting = lambda: True  # type: ignore[method-assign]
+        return nodes
+
+    def write(self, within_s: float) -> float:
+        """Retry a write at each leader until it commits, as a client does. Return how long that took."""
+        attempts: list[Answer] = []
+
+        def has_committed() -> bool:
+            if attempts and (not attempts[-1].is_done or attempts[-1].is_ok):
+                return attempts[-1].is_done
+            if self.leader is not None and self.leader.accepting:
+                attempts.append(self.propose(self.leader, "write"))
+            return False
+
+        return self.until(has_committed, within_s)
+
+    def alarms(self) -> set[str]:
+        return {alarm for node in self.nodes.values() for alarm in node.status().alarms}
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+@pytest.mark.parametrize("sync_s", [4.0, HANG_S])
+def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) -> None:
+    cluster = SickCluster(voters)
+    cluster.threads["a"].seconds = sync_s
+    cluster.write(within_s=2.0)
+    assert not cluster.nodes["a"].is_leader
+    assert "disk_stalled:a" in cluster.alarms()
+    term = cluster.leader.term
+    for _ in range(100):
+        cluster.write(within_s=0.1)
+        cluster.time.advance(0.2)
+    assert cluster.leader.term == term
+
+
+def test_a_node_whose_sync_hangs_leaves_consensus_and_the_leader_names_it() -> None:
+    cluster = SickCluster()
+    cluster.threads["c"].seconds = HANG_S
+    cluster.write(within_s=0.1)
+    cluster.until(lambda: cluster.nodes["c"].failure, within_s=11.0)
+    assert "disk hangs" in cluster.nodes["c"].status().storage_error
+    assert cluster.nodes["a"].status().alarms == ("follower_stalled:c",)
+
+
+def test_an_operator_can_transfer_leadership_away_from_a_hung_disk() -> None:
+    cluster = SickCluster()
+    leader, transfer = cluster.nodes["a"], Answer()
+    cluster.threads["a"].seconds = HANG_S
+    cluster.propose(leader, "unsynced")
+    cluster.time.advance(0.1)
+    leader.transfer("c", transfer)
+    cluster.until(lambda: cluster.nodes["c"].is_leader, within_s=0.5)
+    assert transfer.is_ok
+
+
+def test_a_leader_whose_flush_hangs_steps_aside() -> None:
+    cluster = SickCluster()
+    cluster.threads["a"].flush_s, cluster.machine("a").flush_every = HANG_S, 1
+    cluster.write(within_s=0.1)
+    cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
+    cluster.write(within_s=0.1)
+    assert "disk_stalled:a" in cluster.alarms()
+
+
+@pytest.mark.parametrize(("voters", "sync_s"), [("a", 4.0), ("a", HANG_S), ("abc", 0.6), ("abc", 4.0), ("abcde", 4.0)])
+def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: float) -> None:
+    cluster = SickCluster(voters)
+    term = cluster.nodes["a"].term
+    for _ in range(20):
+        for threads in cluster.threads.values():
+            threads.seconds = sync_s * cluster.chance.uniform(0.7, 1.3)
+        cluster.propose(cluster.nodes["a"], "so that the next write arrives during a sync")
+        cluster.time.advance(sync_s * cluster.chance.random())
+        cluster.write(within_s=4 * sync_s)
+    assert (cluster.nodes["a"].is_leader, cluster.nodes["a"].term) == (True, term)
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+@pytest.mark.parametrize("seed", range(5))
+def test_slow_disks_can_elect_a_leader(voters: str, seed: int) -> None:
+    cluster = SickCluster(voters, seed)
+    for threads in cluster.threads.values():
+        threads.seconds = 4.0
+    for _ in range(3):
+        cluster.write(within_s=10.0)
+    cluster.time.advance(5.0)
+    cluster.crash("a")
+    cluster.write(within_s=30.0)
+
+
+@pytest.mark.parametrize("loss", ["corrupt last batch", "rolled back"])
+def test_a_follower_that_has_lost_entries_gets_them_again(loss: str) -> None:
+    cluster = SickCluster()
+    leader, earlier = cluster.nodes["a"], cluster.disk("c").image()
+    cluster.commit("lost and found")
+    cluster.time.advance(0.5)
+    term, committed = leader.term, leader.committed
+    cluster.crash("c")
+    image = cluster.disk("c").image()
+    corrupt = {path: content.replace(b"lost and found", b"lost and f0und") for path, content in image.items()}
+    cluster.files["c"] = FaultyFiles.of_image(earlier if loss == "rolled back" else corrupt)
+    cluster.start("c")
+    assert cluster.wal("c").last_index < committed
+
+    cluster.until(lambda: leader.match_index("c") < committed)
+    assert (leader.committed, leader.status().alarms) == (committed, ("entries_lost:c",))
+    cluster.until(lambda: b"lost and found" in cluster.machine("c").payloads)
+    assert (leader.is_leader, leader.term) == (True, term)
