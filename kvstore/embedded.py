@@ -33,6 +33,7 @@ from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, Serve
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
+from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
 
@@ -151,7 +152,7 @@ class EmbeddedClient(DualClient):
         if home is not None and home is not asyncio.get_running_loop():
             if not home.is_running():
                 raise self._not_here()
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), home))
+            await clean_up(asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), home)))
             return
         try:
             await super().close()
@@ -200,7 +201,7 @@ class EmbeddedClient(DualClient):
                     store.lock_file = _lock_file(self._place)
                 self._connector_here.node = store.running[0]
         except BaseException:
-            await store.leave(self)
+            await clean_up(store.leave(self))
             raise
         self._home = store.loop
         if self._end_of_home is None:  # two tasks may start the client at once
@@ -282,7 +283,7 @@ class EmbeddedClient(DualClient):
         if self._state is not None:
             await self._state.close()
         self._connector_here.node = self._home = self._end_of_home = None
-        await store.leave(self)
+        await clean_up(store.leave(self))
 
 
 class _NoListener:

@@ -114,6 +114,7 @@ from kvstore.protocol.model import (
     prefix_end,
 )
 from kvstore.protocol.secret import check_secret, hash_of, new_secret
+from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
 from kvstore.system.timing.backoff import backoff_s
@@ -226,7 +227,7 @@ class Client:
             if loop.is_running()
         ]
         if here is not None:
-            await here.close()
+            await clean_up(here.close())
         if elsewhere:  # a loop that is ending may never do it
             await asyncio.wait(elsewhere, timeout=2 * CLOSE_TIMEOUT_S)
 

@@ -657,7 +657,7 @@ class SyncWatch(_Part[Watch]):
     revisions = _iterating(Watch.revisions)
 
     def __enter__(self) -> SyncWatch:
-        self._thread.run(self._part.standing)
+        self._thread.run(self._part.__aenter__)
         return self
 
     def __exit__(self, *_: object) -> None:

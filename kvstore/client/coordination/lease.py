@@ -26,6 +26,7 @@ from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_m
 from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
+from kvstore.system.cancellation import clean_up
 
 # The store counts a lease in log time. That may be faster than the clock here by this factor: it runs at most 1 %
 # faster than the leader's clock (`server/writes/log_clock.py`). In addition, the leader's clock may be 0.5 % fast, and
@@ -109,7 +110,10 @@ class Lease(AsyncBlock):
             self._drop()
             return
         self._task.cancel()
-        await asyncio.wait([self._task])
+        await clean_up(self._revoke(self._task, error))
+
+    async def _revoke(self, keeping: asyncio.Task[None], error: BaseException | None) -> None:
+        await asyncio.wait([keeping])
         was_valid, self._valid_until = not self.lost, 0.0
         if was_valid:
             try:

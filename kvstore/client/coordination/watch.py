@@ -390,7 +390,11 @@ class Watch(AsyncBlock):
         self._is_closed = False
 
     async def __aenter__(self) -> Watch:
-        await self.standing()
+        try:
+            await self.standing()
+        except BaseException:
+            await self.close()
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:

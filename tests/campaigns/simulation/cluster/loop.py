@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self._post(max(0.0, delay), callback, *args)
 
     def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
-        return self._post(max(0.0, when - self.time()), callback, *args)
+        return self._post(max(0.0, when - self.time()), (context or copy_context()).run, callback, *args)
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
