@@ -29,6 +29,7 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
 from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
+from kvstore.system.cancellation import clean_up
 
 T = TypeVar("T")
 
@@ -267,7 +268,7 @@ class TypedQueue(Generic[T]):
             await worker.run()
         finally:
             moving.cancel()
-            await asyncio.wait([moving])
+            await clean_up(asyncio.wait([moving]))
 
     # --- looking after the queue --------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ the others take over when its lease has expired. If it loses its lease but lives
 again.
 
 **Failures.** A handler raises `Again` to be called later, or `Park` if no attempt will help. Any other exception counts
-as `Again`, and so do repeated conflicts. An outage of the store does not count as a failed attempt.
+as `Again`, even `SystemExit`, and so do repeated conflicts. An outage of the store does not count as a failed attempt.
 
 **Unreadable jobs.** A newer version may have written a job, or it is damaged. Its bytes become a dead letter unchanged,
 and `Queue.unpark` restores them.
@@ -18,6 +18,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
@@ -36,6 +37,7 @@ from kvstore.client.queue.attempts import (
     affects_all_workers,
 )
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
+from kvstore.client.queue.failures import contain_exits, is_failure
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
 from kvstore.client.queue.sigterm import cancelled_by_sigterm
@@ -43,6 +45,7 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import Compare, Operation, Put
+from kvstore.system.cancellation import anyio_shield, clean_up
 
 # The partitions of a dead worker wait this long for another one. It is enough for an election in the store.
 LEASE_S: Final = 5.0
@@ -205,13 +208,16 @@ class Worker:
         async with self._store.lease(self._lease_s, on_lost=lost.set) as lease:
             await member.join(lease.id)
             try:
-                async with asyncio.TaskGroup() as group:
-                    await self._dispatch(member, group, lease, lost)
+                with ExitStack() as stopping:
+                    async with asyncio.TaskGroup() as group:
+                        await self._dispatch(member, group, lease, lost, stopping)
             finally:
                 if not lease.lost:
-                    await member.release()
+                    await clean_up(member.release())
 
-    async def _dispatch(self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event) -> None:
+    async def _dispatch(
+        self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event, stopping: ExitStack
+    ) -> None:
         """Do jobs in `group`. Raises `_LeaseLost` or `CancelledError`, upon which `group` cancels the handlers."""
         attempt = partial(self._try, lease)
         dispatcher = Dispatcher(self._store, self._queue, self._handlers, self._at_once, group, attempt, self._warn)
@@ -222,6 +228,7 @@ class Worker:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             raise _LeaseLost
         except asyncio.CancelledError:
+            stopping.enter_context(anyio_shield())  # a cancel scope counts as one cancellation, until `group` has ended
             member.stop()
             await asyncio.wait(ends, timeout=self._stop_s, return_when=asyncio.FIRST_COMPLETED)
             raise
@@ -240,6 +247,7 @@ class Worker:
         if lease.lost:  # this process stood still, and another worker may have the job by now
             return False
         job = run.job
+        contain_exits()
         try:
             await self.attempt(run)
         except JobLost:
@@ -250,7 +258,9 @@ class Worker:
             if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fare no better
                 self._note_interruption()
             return False
-        except Exception as error:  # one job must not stop all others
+        except BaseException as error:  # one job must not stop all others
+            if not is_failure(error):
+                raise
             self.log(logging.ERROR, "job interrupted", error, kind=job.kind, subject=job.subject, code=self.INTERNAL)
             return False
         self._interrupted_since_ms = None
@@ -301,11 +311,8 @@ class Worker:
             return await self._again(run, self.STORE_REFUSED, detail=str(refused)), self.STORE_REFUSED
         except (JobLost, KvError):
             raise
-        except (Exception, asyncio.CancelledError) as error:
-            task = asyncio.current_task()
-            # If nobody has cancelled this task, the handler has awaited something that was cancelled.
-            # `cancelling` alone proves nothing: a task group of the handler that has failed may leave it set.
-            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+        except BaseException as error:
+            if not is_failure(error):
                 raise
             self._log_job(logging.ERROR, "job failed", job, error)
             return await self._again(run, self.INTERNAL, detail=self.describe(error)), self.INTERNAL
@@ -367,7 +374,9 @@ class Worker:
             return await self._also_parked(job, code)
         except (Unavailable, OutcomeUnknown):
             raise
-        except Exception as error:
+        except BaseException as error:
+            if not is_failure(error):
+                raise
             self._log_job(logging.ERROR, "parking the job alone", job, error, code=code)
             return [], []
 

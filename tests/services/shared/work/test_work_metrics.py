@@ -147,6 +147,20 @@ async def read(told: Told) -> str:
         return await response.text()
 
 
+async def test_a_handler_that_exits_is_counted_as_a_failure(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
+
+    async def exits(run: JobRun) -> None:
+        raise SystemExit(2)
+
+    told = Told(store, exits)
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
+    async with told.working():
+        await told.becomes(lambda: told.ended("parked", "(other)") == 1, "a dead letter")
+
+
 async def test_the_first_parked_job_shows_as_an_increase(store: kvstore.Client) -> None:
     told = Told(store, finish)
     found = {

@@ -1,0 +1,111 @@
+"""Whatever a handler raises is a failed attempt. Only a real signal stops its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+
+import kvstore
+from kvstore import JobRun, Park, Worker
+from tests.kvstore.client.queue.helpers import DONE, QUEUE, all_done, count_of, counted, parked_in, running, working
+from tests.support.patience import PATIENCE_S
+
+each_error = pytest.mark.parametrize(
+    "make",
+    [
+        lambda: SystemExit(2),
+        KeyboardInterrupt,
+        GeneratorExit,
+        BaseException,
+        asyncio.CancelledError,
+        lambda: BaseExceptionGroup("", [ValueError(), BaseExceptionGroup("", [SystemExit(), KeyboardInterrupt()])]),
+    ],
+    ids=lambda make: type(make()).__name__,
+)
+
+
+async def throw(error: BaseException) -> NoReturn:
+    await asyncio.sleep(0)
+    raise error
+
+
+async def in_a_group(error: BaseException) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(throw(error))
+        group.create_task(throw(error)).cancel()
+
+
+@each_error
+@pytest.mark.parametrize(
+    "call",
+    [throw, in_a_group, lambda error: asyncio.wait_for(throw(error), PATIENCE_S)],
+    ids=["directly", "in a group", "in wait_for"],
+)
+async def test_it_counts_as_a_failed_attempt(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, make: Any, call: Any
+) -> None:
+    monkeypatch.setattr(QUEUE, "pause_max_s", 0.0)
+    monkeypatch.setattr(QUEUE, "attempts_max", 2)
+    async with working(store, bad=lambda run: call(make()), good=counted):
+        await store.txn(success=[QUEUE.put("bad", "a"), QUEUE.put("good", "b")])
+        await all_done(store)
+    assert [(one.code, one.job.attempt) for one in await parked_in(store)] == [("internal", 1)]
+    assert await count_of(store, DONE) == 1
+
+
+@each_error
+async def test_a_dead_letter_is_written_whatever_also_parked_raises(store: kvstore.Client, make: Any) -> None:
+    async def hopeless(run: JobRun) -> None:
+        raise Park("hopeless", "")
+
+    async with running(Worker(store, QUEUE, {"kind": hopeless}, also_parked=lambda *_: throw(make()))):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await all_done(store)
+    assert [one.code for one in await parked_in(store)] == ["hopeless"]
+
+
+PROGRAM = """
+import asyncio, signal, sys, kvstore
+
+async def handler(txn, job):
+    exec(compile(sys.argv[2], "handler", "exec"))
+
+async def main():
+    async with kvstore.open_embedded(sys.argv[1]) as kv:
+        queue = kv.queue("jobs", int, attempts_max=1)
+        await queue.put(1)
+        working = asyncio.create_task(queue.work(handler))
+        while not (await queue.counts()).dead:
+            await asyncio.sleep(0.01)
+        working.cancel()
+        await asyncio.wait([working])
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+asyncio.new_event_loop().run_until_complete(main())  # unlike asyncio.run, this leaves SIGINT to Python
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "status", "dead"),
+    [
+        ("sys.exit(2)", 0, 1),
+        ("raise KeyboardInterrupt", 0, 1),
+        ("signal.raise_signal(signal.SIGINT)", -signal.SIGINT, 0),
+        ("signal.raise_signal(signal.SIGTERM)", 7, 0),
+    ],
+)
+def test_only_a_signal_ends_the_program_from_within_a_handler(
+    tmp_path: Path, code: str, status: int, dead: int
+) -> None:
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path), code]
+    ended = subprocess.run(command, timeout=PATIENCE_S, check=False, capture_output=True, text=True)
+    assert ended.returncode == status, ended.stderr
+    with kvstore.open_embedded_sync(tmp_path) as kv:
+        assert kv.queue("jobs", int).counts() == (1 - dead, 0, dead)
