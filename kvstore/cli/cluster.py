@@ -19,6 +19,7 @@ from kvstore.protocol.model import Member, NodeStatus
 # A node that does not respond within this time is shown as unreachable.
 _STATUS_TIMEOUT_S = 1.0
 _POLL_S = 0.05
+_STALLED = "its disk is stalled"
 STATUS_COLUMNS = ("node", "address", "role", "leader", "term", "commit", "applied", "revision", "tls", "note")
 
 Responses = list[tuple[Member, NodeStatus | KvError]]
@@ -112,8 +113,8 @@ def _alarms(nodes: Responses) -> list[str]:
 async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
     """Ask every member for its status. Raises `KvError` if no node responds.
 
-    A node may not know that it is behind. So each has `_STATUS_TIMEOUT_S` to apply what any of them has committed. If
-    it does not, its status gets a reason in `behind`.
+    A node may not know that it is behind. So each has `_STATUS_TIMEOUT_S` to apply and sync what any of them has
+    committed. If it does not, its status gets a reason in `behind`.
     """
     wait_s = min(timeout_s, _STATUS_TIMEOUT_S)
     members = (await newest_status(client, leader_timeout=wait_s)).members
@@ -130,15 +131,15 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
     async def compared(member: Member, response: NodeStatus | KvError) -> NodeStatus | KvError:
         if isinstance(response, KvError) or response.storage_error or response.behind:
             return response
-        applied = response.applied_index
+        latest = response
         with suppress(KvError, TimeoutError):  # then its last response counts
             async with asyncio.timeout(wait_s):
-                while applied < committed:
+                while min(latest.applied_index, latest.durable_index) < committed:
                     await asyncio.sleep(_POLL_S)
-                    applied = (await member_status(client, member)).applied_index
-        if applied >= committed:
-            return response
-        return msgspec.structs.replace(response, behind=f"it is {committed - applied} entries behind")
+                    latest = await member_status(client, member)
+        if latest.applied_index < committed:
+            return msgspec.structs.replace(response, behind=f"it is {committed - latest.applied_index} entries behind")
+        return msgspec.structs.replace(response, behind=_STALLED) if latest.durable_index < committed else response
 
     return list(zip(members, await asyncio.gather(*map(compared, members, responses)), strict=True))
 
@@ -152,7 +153,7 @@ def _problems(nodes: Responses) -> dict[str, str]:
             return response.message
         is_cut_off = has_leader and not response.leader
         if f"{alarms.DISK_STALLED}:{response.name}" in response.alarms:
-            return response.storage_error or "its disk is stalled"
+            return response.storage_error or _STALLED
         return response.storage_error or response.behind or ("it knows no leader" if is_cut_off else "")
 
     return {member.name: why for member, response in nodes if (why := problem(response))}
@@ -178,9 +179,7 @@ async def _why_unusable(client: Client, nodes: Responses) -> str:
 def _who_responds(nodes: Responses) -> str:
     problems = _problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
-    # A node that refuses requests because of its storage, as during a repair, has a reason that is worth showing.
-    failed = [(member, response) for member, response in nodes if isinstance(response, KvError)]
-    silent = [member.name for member, error in failed if member.voter and error.code != "storage_failed"]
+    silent = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
     working = [name for name in voters if name not in problems]
     text = f"{len(working)} of {len(voters)} voters respond"
     text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
@@ -349,8 +348,9 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
 
 def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
     if isinstance(response, KvError):
-        what = {"wrong_node": "another node", "storage_failed": "failed"}.get(response.code, "unreachable")
-        note = response.code if what == "unreachable" else response.message
+        what, note = (
+            ("another node", response.message) if response.code == "wrong_node" else ("unreachable", response.code)
+        )
         return (member.name, member.client_address, what, "", "", "", "", "", "", note)
     notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in response.alarms), response.digest
     return (

@@ -131,6 +131,7 @@ class RaftNode:
         self._clocks = Clocks(config.name)
         self._stalls = Stalls()
         self._check_at = -math.inf  # when to look for stalls and damage next
+        self._stepped_aside_at = -math.inf
         self._digests = Digests()
         self._applying = Slices()  # a long entry takes several iterations
         self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
@@ -342,7 +343,8 @@ class RaftNode:
 
     def _alarms(self) -> tuple[str, ...]:
         now, sync = self._env.clock.monotonic(), self._sync
-        is_stalled = max(now - sync.began_at, sync.last_s) > SYNC_STALL_S or self._is_flush_stalled(now)
+        was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
+        is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._is_flush_stalled(now)
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
         return own + self._replicas.alarms
 
@@ -542,7 +544,10 @@ class RaftNode:
             others = (self._members.voters & self.alive()) - {self.config.name}
             wal, fastest = self._wal, max(map(self.match_index, others), default=0)
             is_stalled = self._stalls.is_leader_stalled(now, wal.last_index, wal.durable_index, fastest)
-            if (is_stalled or self._is_flush_stalled(now)) and others and self.accepting:
+            # The next leader's flush may hang too, so each flush causes only one transfer.
+            is_stalled |= self._is_flush_stalled(now) and self._flush.began_at > self._stepped_aside_at
+            if is_stalled and others and self.accepting:
+                self._stepped_aside_at = now
                 self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
                 self.transfer("", lambda _error: None)  # if it fails, the next check tries again
         return self._failure is None
@@ -606,8 +611,9 @@ class RaftNode:
             elif isinstance(action, actions.HandleRepair):
                 if isinstance(action.message, StateDigest):
                     self._add_digest(action.peer, action.message)
-                elif self.machine.applied_index >= action.message.min_index:
-                    self._replicas.repair(action.peer, now)
+                else:
+                    is_new_enough = self.machine.applied_index >= action.message.min_index
+                    self._replicas.repair(action.peer, now, sends_snapshot=is_new_enough)
             elif isinstance(action, actions.ForgetAcks):
                 self._replicas.lost_entries(action.peer)
             else:

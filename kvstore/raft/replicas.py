@@ -18,7 +18,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from kvstore.protocol.alarms import ENTRIES_LOST, FOLLOWER_STALLED, SNAPSHOT_FAILED, TOO_SLOW
+from kvstore.protocol.alarms import ENTRIES_LOST, FOLLOWER_STALLED, SNAPSHOT_FAILED, STATE_DAMAGED, TOO_SLOW
 from kvstore.protocol.errors import KvError
 from kvstore.raft.engine import Engine
 from kvstore.raft.model.fsm import Checkpoint
@@ -41,6 +41,8 @@ AWAY_S = 60.0
 _UNDER_WAY_MIN = 16
 # Lost entries are resent within moments, so the alarm stays on long enough for a person to be told.
 LOST_ALARM_S = 600.0
+# A node that is being repaired says so every few seconds. Afterwards it raises the alarm itself.
+DAMAGED_ALARM_S = 5.0
 
 
 class _CatchUp(Struct):
@@ -80,7 +82,7 @@ class Replicas:
         self._receiving: set[str] = set()
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
-        self._lost_at: dict[str, float] = {}  # when a peer was last found to have lost entries
+        self._expiring: dict[str, dict[str, float]] = {}  # by peer: alarms that end by themselves, and when
         self._stalled: list[str] = []
         self._alive_due = 0.0
         self._retry_at: dict[str, float] = {}  # when a peer gets its next snapshot after one failed; only members
@@ -152,17 +154,17 @@ class Replicas:
     @property
     def alarms(self) -> tuple[str, ...]:
         """The alarms about peers, each as `alarm:peer`."""
-        recent = self._env.clock.monotonic() - LOST_ALARM_S
+        now = self._env.clock.monotonic()
         return (
             *(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items())),
             *(f"{FOLLOWER_STALLED}:{peer}" for peer in self._stalled),
-            *(f"{ENTRIES_LOST}:{peer}" for peer, at in sorted(self._lost_at.items()) if at > recent),
+            *(f"{alarm}:{peer}" for peer, ends in self._expiring.items() for alarm, end in ends.items() if end > now),
         )
 
     def lost_entries(self, peer: str) -> None:
         """Stop counting the acknowledgements of a peer whose disk has lost entries, and raise an alarm."""
         self._log.error("peer has lost entries", peer=peer, acknowledged=self._engine.match_index(peer))
-        self._lost_at[peer] = self._env.clock.monotonic()
+        self._expiring.setdefault(peer, {})[ENTRIES_LOST] = self._env.clock.monotonic() + LOST_ALARM_S
         self._engine.forget_acks(peer)
 
     def set_stalled(self, peers: list[str]) -> None:
@@ -172,8 +174,11 @@ class Replicas:
             if peer not in before:
                 self._log.warning("peer makes no progress", peer=peer, alarm=FOLLOWER_STALLED)
 
-    def repair(self, peer: str, now: float) -> None:
-        """Send a snapshot to a peer whose state is damaged. Followers do this too."""
+    def repair(self, peer: str, now: float, *, sends_snapshot: bool) -> None:
+        """Raise an alarm for a peer whose state is damaged, and perhaps send it a snapshot. Followers do this too."""
+        self._expiring.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
+        if not sends_snapshot:
+            return
         if self._engine.is_leader:
             self.needs_snapshot(peer)
         elif peer not in self._receiving and now >= self._retry_at.get(peer, now):
@@ -244,7 +249,7 @@ class Replicas:
     def set_members(self, names: Collection[str]) -> None:
         """Replace the members. Cancel the snapshots of all others."""
         self._need_snapshot.intersection_update(names)
-        for by_peer in (self._catching_up, self._alarms, self._retry_at, self._lost_at):
+        for by_peer in (self._catching_up, self._alarms, self._retry_at, self._expiring):
             for peer in by_peer.keys() - set(names):
                 del by_peer[peer]
         for peer in self._receiving - set(names):

@@ -41,6 +41,7 @@ class LogSync:
 
     - `began_at`: the monotonic time at which the sync in a thread began; infinity if none is running.
     - `last_s`: the duration of the last sync.
+    - `slow_at`: when the last sync ended that took longer than `BLOCKING_S`.
     - `usual_s`: the shorter of the last two durations, which ignores a single hang.
     """
 
@@ -57,6 +58,7 @@ class LogSync:
         "_wal",
         "began_at",
         "last_s",
+        "slow_at",
         "usual_s",
     )
 
@@ -78,7 +80,7 @@ class LogSync:
         self._threaded = False
         self._running = False
         self._slowness = 0
-        self.began_at = math.inf
+        self.began_at, self.slow_at = math.inf, -math.inf
         self.last_s = self.usual_s = 0.0
         self._done: asyncio.Event | None = None
 
@@ -116,6 +118,8 @@ class LogSync:
     def _judge(self, took_s: float, disk_s: float) -> None:
         self._times.observe(took_s)
         self.usual_s, self.last_s = min(self.last_s, took_s), took_s
+        if took_s > BLOCKING_S:
+            self.slow_at = self._env.clock.monotonic()
         if disk_s > SLOW_S:
             self._slowness = SLOWNESS_MAX if disk_s > VERY_SLOW_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
             self._threaded = self._threaded or self._slowness == SLOWNESS_MAX

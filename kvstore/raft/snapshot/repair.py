@@ -100,11 +100,13 @@ class Repair:
 
     def _ask(self) -> None:
         self._asking.start(ASK_EVERY_S, self._ask)
-        if not self._receiver.is_active:
-            peer = next(self._sources)
-            self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", asking=peer)
+        asked = "" if self._receiver.is_active else next(self._sources)
+        if asked:
+            self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", asking=asked)
+        for peer in sorted(self._roster.voters):  # the others only raise an alarm, because no state reaches that index
             if self._roster.version_of(peer, "") >= messages.REPAIR_VERSION:
-                self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, self._first_index)))
+                min_index = self._first_index if peer == asked else messages.NUMBER_MAX - 1
+                self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, min_index)))
 
     def _end(self, error: BaseException | None) -> None:
         if not self._repaired.done():

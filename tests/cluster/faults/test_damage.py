@@ -84,7 +84,7 @@ async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path
         assert "checksum mismatch" in (kept / "DAMAGED").read_text()
         assert list(kept.glob("state-*/*.sst"))
         shutil.rmtree(kept)
-        assert (await cluster.status("n1")).alarms == ()
+        assert "state_damaged:n1" not in (await cluster.status("n1")).alarms
 
 
 async def test_a_snapshot_does_not_spread_a_flipped_bit(tmp_path: Path) -> None:

@@ -113,6 +113,17 @@ def test_a_leader_whose_flush_hangs_steps_aside() -> None:
     assert "disk_stalled:a" in cluster.alarms()
 
 
+def test_leadership_does_not_circulate_while_all_flushes_hang() -> None:
+    cluster = SickCluster()
+    term = cluster.nodes["a"].term
+    for name, threads in cluster.threads.items():
+        threads.flush_s, cluster.machine(name).flush_every = HANG_S, 1
+    for _ in range(30):
+        cluster.write(within_s=1.0)
+        cluster.time.advance(1.0)
+    assert cluster.leader.term <= term + 3
+
+
 @pytest.mark.parametrize(("voters", "sync_s"), [("a", 4.0), ("a", HANG_S), ("abc", 0.6), ("abc", 4.0), ("abcde", 4.0)])
 def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: float) -> None:
     cluster = SickCluster(voters)
