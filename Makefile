@@ -86,7 +86,8 @@ ifneq ($(filter-out 1,$(TRIAL)),)
 else ifeq ($(origin RESTORE),command line)
 	@exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
-	    $(if $(TRIAL),--trial)
+	    $(if $(filter 1,$(ALLOW_UNAUTHENTICATED)),--allow-unauthenticated) \
+	    $(if $(filter 1,$(ALLOW_OLDER_FILES)),--allow-older-files) $(if $(TRIAL),--trial)
 else ifeq ($(origin TRIAL),command line)
 	@echo "TRIAL=1 needs RESTORE=DIR. To start a trial that you have restored, type: make shop" >&2; exit 2
 else

@@ -122,12 +122,13 @@ services:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n3}}
       - n3:/data
 
-  # Saves every change in its volume. If BACKUP_RECIPIENT is a public key of age, the files are encrypted.
+  # Saves every change in its volume. With BACKUP_WRITE_KEYS, the files are encrypted and signed.
   backup:
     <<: *service
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
-      RECIPIENT: ${BACKUP_RECIPIENT:-}
+      KVSTORE_WRITE_KEYS: ${BACKUP_WRITE_KEYS:-}
+      RECIPIENT: ${BACKUP_RECIPIENT:-}  # of 2.0.0. With it, a missing write key is an error
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
       - backup:/data

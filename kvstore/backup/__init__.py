@@ -2,4 +2,5 @@
 
 `follow.py` is the continuous backup: it saves all changes (`changes.py`) in a directory (`directory.py`).
 `restore.py` builds a new state from either, and `access.py` decides which access keys that state gets.
+With keys, backups are encrypted (`encryption.py`) and signed (`authentication.py`).
 """

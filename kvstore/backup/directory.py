@@ -1,9 +1,10 @@
 """The directory that `kvstore backup --follow` keeps, and how it is written, read and checked.
 
-    MANIFEST            says what the directory has: a SHA-256 of the rest, and one line of JSON
+    MANIFEST            says what the directory has: a line with a SHA-256 and signatures of the rest, then JSON
     000000000007.base   a backup, as `kvstore backup FILE` writes it. It began together with segment 7
     000000000007.log    a segment: frames, each with a length (4 bytes), a SHA-256, and one compressed `Step`
     LOCK                held by the follower
+    previous-1a2b3c4d/  a directory like this one, which the follower found here and could not authenticate
 
 Rules:
 - Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most leftovers
@@ -11,6 +12,9 @@ Rules:
 - The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
 - Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
   hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
+- With keys, the manifest is signed (`authentication.py`), which covers the bases and their order. Each step is also
+  signed with its position, because a point-in-time restore must not depend on later frames, which may be damaged.
+- The follower signs only what it has produced itself, or has read from a manifest with a valid signature.
 - A **chain** is a sequence of segments without a gap, with its bases. After a gap, the follower begins a new chain. It
   does the same if the cluster has lost what the chain has. Two chains may then have other states for one revision.
 """
@@ -21,9 +25,12 @@ import errno
 import hashlib
 import os
 import re
+import secrets
+import shutil
+import stat
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from io import BufferedReader
 from itertools import pairwise
@@ -33,6 +40,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec import Struct
 
+from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated
 from kvstore.backup.changes import AccessStep, Replay, Step, show_time
 from kvstore.backup.encryption import MAGIC, Identity, decrypting, encrypter, is_encrypted
 from kvstore.backup.format import End, Header, Records, read_backup
@@ -46,7 +54,8 @@ from kvstore.system.files.private import make_private_directories, private
 _Step = TypeVar("_Step", Step, AccessStep)
 
 # Format 1, of 1.0.0, has no fingerprints. Its chains can be restored, but not continued.
-FORMAT = 2
+# Format 2, of 2.0.0, has no signatures.
+FORMAT = 3
 MANIFEST = "MANIFEST"
 # A segment is closed at this size. So a tool that copies the directory has little to copy again.
 SEGMENT_BYTES = 64 * 1024 * 1024
@@ -54,16 +63,19 @@ SEGMENT_BYTES = 64 * 1024 * 1024
 _STEP_BYTES_MAX = 64 * 1024 * 1024
 _FRAME_BYTES = 4 + 32
 _OWN_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
+_PREVIOUS = re.compile(r"previous-[0-9a-f]{8}")
 
 
 class Base(Struct):
-    """A base at `revision`. Restores from it may ask for `time_ms` or later. `link` is the hash before its segment."""
+    """A base at `revision`. Restores from it may ask for `time_ms` or later. `link` is the hash before its segment.
+    `sha256` is that of the file, and `digest` that of its records."""
 
     segment: int
     link: bytes
     revision: int
     time_ms: int
     sha256: bytes
+    digest: bytes = b""
 
 
 class Chain(Struct):
@@ -76,6 +88,7 @@ class Chain(Struct):
     - `leaps`: from when to when the clock moved on and log time did not. That was an outage, or a wrong clock.
     - `fingerprint`, `access_fingerprint`: those of the last poll. With `is_lost`, the cluster no longer had them.
     - `first_segment`: where the chain began.
+    - `salt`: a random value that is signed with each step, so that no other chain accepts it. Empty without keys.
     """
 
     bases: list[Base]
@@ -93,17 +106,19 @@ class Chain(Struct):
     access_fingerprint: Fingerprint | None = None
     is_lost: bool = False
     first_segment: int = 0
+    salt: bytes = b""
 
 
 class Manifest(Struct):
     """`ancestors` begin with the cluster itself. `recipients` are the public keys that the follower last had.
-    `problem` is the reason for an alarm that the cluster has not heard of yet."""
+    `problem` is the reason for an alarm that the cluster has not heard of yet. `label` is from `--labels`."""
 
     format: int
     ancestors: tuple[str, ...]
     recipients: tuple[str, ...]
     chains: list[Chain]
     problem: str = ""
+    label: str = ""
 
 
 class _AnyManifest(Struct):
@@ -129,21 +144,30 @@ def file_sha256(path: str) -> bytes:
         return hashlib.file_digest(file, "sha256").digest()
 
 
-def read_manifest(path: str) -> Manifest:
-    """Return the manifest of a directory. Raises `Refused` (`backup_damaged`, `backup_format_newer`), and OSError."""
+def _no_symlink(path: str, flags: int) -> int:
+    """Open a private file. A planted symlink must not make the follower overwrite a file outside the directory."""
+    return private(path, flags | os.O_NOFOLLOW)
+
+
+def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, bool]:
+    """Return the manifest of a directory, and whether `is_signed` accepts it.
+
+    Raises `Refused` (`backup_damaged`, `backup_format_newer`), and OSError.
+    """
     advice = "Each .base file is still a whole backup: `kvstore restore` takes it by its name"
     try:
         with open(os.path.join(path, MANIFEST), "rb") as file:
-            sha256, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
+            first_line, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
     except FileNotFoundError:
         why = f"{path} has no {MANIFEST}: it is lost, or this is not a directory of `kvstore backup --follow`. {advice}"
         raise Refused(why, code="backup_damaged") from None
+    sha256, _, signatures = first_line.partition(b" ")
     try:
         if hashlib.sha256(body).hexdigest().encode() != sha256:
             raise msgspec.DecodeError("its checksum is wrong")
         if msgspec.json.decode(body, type=_AnyManifest).format > FORMAT:
             raise Refused(f"a newer program has written {path}: use such a one", code="backup_format_newer")
-        return msgspec.json.decode(body, type=Manifest)
+        return msgspec.json.decode(body, type=Manifest), is_signed(trusted, signatures, "manifest", body)
     except msgspec.DecodeError as error:
         raise Refused(f"{path}/{MANIFEST} is damaged: {error}. {advice}", code="backup_damaged") from None
 
@@ -155,15 +179,19 @@ class DirectoryWriter:
     """The follower's side of a directory. Use it from one thread at a time. Each method may raise OSError: close the
     writer then, because its `manifest` may be ahead of the disk."""
 
-    def __init__(self, path: str, recipients: Sequence[str]) -> None:
-        """Make the directory if it is missing, and lock it. Raises `StartupError`, and what `read_manifest` raises."""
+    def __init__(self, path: str, keys: Sequence[WriteKey]) -> None:
+        """Make the directory if it is missing, and lock it. Raises `StartupError`, and what `read_manifest` raises.
+
+        Unless `is_trusted` is true afterwards, call `set_aside` before any other method.
+        """
         self.path = path
         self._is_closed = False  # the last segment
-        self.recipients = tuple(sorted(set(recipients)))
-        self._encrypt = encrypter(recipients) if recipients else bytes
+        self.keys, self.recipients = keys, tuple(sorted({key.recipient for key in keys}))
+        self._encrypt = encrypter(keys) if keys else bytes
         make_private_directories(path)
         sync_directory_of(path)
         found = [name for name in os.listdir(path) if name not in ("LOCK", "lost+found") and not name.endswith(".part")]
+        found = [name for name in found if not _PREVIOUS.fullmatch(name)]
         if found and MANIFEST not in found:
             why = f"{path} has other files ({found[0]}) and no {MANIFEST}: use an empty directory"
             raise StartupError(why, code="data_dir_not_empty")
@@ -173,15 +201,40 @@ class DirectoryWriter:
             raise StartupError(why, code="data_dir_in_use")
         self.close = release
         try:
-            is_new = not os.path.exists(os.path.join(path, MANIFEST))
-            self.manifest = Manifest(FORMAT, (), self.recipients, []) if is_new else read_manifest(path)
-            if self.manifest.recipients and not recipients:
-                why = f"the backups in {path} are encrypted: give --recipient, or use another directory"
+            self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
+            if os.path.exists(os.path.join(path, MANIFEST)):
+                self.manifest, self.is_trusted = read_manifest(path, keys)
+            if self.manifest.recipients and not keys:
+                why = f"the backups in {path} are encrypted: give --write-key, or use another directory"
                 raise StartupError(why, code="key_unusable")
-            self.remove_unused()
+            if self.is_trusted:
+                self.remove_unused()
         except BaseException:
             release()
             raise
+
+    def set_aside(self) -> str:
+        """Move all backups into a subdirectory, return its name, and start with an empty manifest.
+
+        The name follows from the manifest, which moves last, so the next start completes an interrupted move.
+        """
+        previous = f"previous-{file_sha256(os.path.join(self.path, MANIFEST)).hex()[:8]}"
+        make_private_directories(target := os.path.join(self.path, previous))
+        with ExitStack() as stack:
+            stack.callback(os.close, directory := _no_symlink(target, os.O_RDONLY))
+            for name in (*filter(_OWN_FILE.fullmatch, set(os.listdir(self.path)) - {MANIFEST}), MANIFEST):
+                os.rename(os.path.join(self.path, name), name, dst_dir_fd=directory)
+        sync_directory_of(os.path.join(target, MANIFEST))
+        self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
+        return previous
+
+    def remove_previous(self, time_ms: int) -> None:
+        """Delete what was set aside before `time_ms`, provided that our own backups reach back that far."""
+        if any(base.time_ms <= time_ms for chain in self.manifest.chains for base in chain.bases):
+            for name in filter(_PREVIOUS.fullmatch, os.listdir(self.path)):
+                found = os.lstat(path := os.path.join(self.path, name))
+                if stat.S_ISDIR(found.st_mode) and found.st_mtime * 1000 < time_ms:
+                    shutil.rmtree(path)
 
     @property
     def chain(self) -> Chain:
@@ -191,10 +244,10 @@ class DirectoryWriter:
         """Begin a chain with the changes after a revision. Call `begin_base` next."""
         chains = self.manifest.chains
         segment = chains[-1].segment if chains else 0
-        self.manifest.format = FORMAT
+        self.manifest.format, salt = FORMAT, secrets.token_bytes(16) if self.keys else b""
         self.manifest.chains = [
             *(chain for chain in chains if chain.bases),
-            Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after, first_segment=segment + 1),
+            Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after, first_segment=segment + 1, salt=salt),
         ]
 
     def begin_base(self) -> tuple[int, str]:
@@ -208,9 +261,11 @@ class DirectoryWriter:
         if self._is_closed or chain.size_bytes >= SEGMENT_BYTES:
             chain.segment, chain.size_bytes, self._is_closed = chain.segment + 1, 0, False
         body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
+        if chain.salt:
+            body = sign(self.keys, "step", chain.salt, _segment_name(chain.segment), chain.link, body) + b"\n" + body
         link = hashlib.sha256(chain.link + body).digest()
         path = os.path.join(self.path, _segment_name(chain.segment))
-        with open(path, "r+b" if chain.size_bytes else "wb", opener=private) as file:
+        with open(path, "r+b" if chain.size_bytes else "wb", opener=_no_symlink) as file:
             if file.seek(0, os.SEEK_END) != chain.size_bytes:
                 raise OSError(errno.EIO, "another program has changed the last segment", path)
             file.write(len(body).to_bytes(4, "big") + link + body)
@@ -223,10 +278,12 @@ class DirectoryWriter:
 
     def commit(self) -> None:
         """Replace the manifest on the disk."""
+        assert self.is_trusted, "a manifest that somebody else may have written must never be signed"
         body = msgspec.json.encode(self.manifest) + b"\n"
+        first_line = hashlib.sha256(body).hexdigest().encode() + b" " + sign(self.keys, "manifest", body)
         path = os.path.join(self.path, MANIFEST)
         with new_file(path) as file:
-            file.write(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
+            file.write(first_line.rstrip() + b"\n" + body)
             file.flush()
             disk.sync(file.fileno())
         sync_directory_of(path)
@@ -259,7 +316,8 @@ class DirectoryWriter:
                 os.remove(os.path.join(self.path, name))
         for chain in self.manifest.chains:
             if chain.bases and self._size_of_last(chain) > chain.size_bytes:
-                os.truncate(os.path.join(self.path, _segment_name(chain.segment)), chain.size_bytes)
+                with open(os.path.join(self.path, _segment_name(chain.segment)), "r+b", opener=_no_symlink) as file:
+                    file.truncate(chain.size_bytes)
 
     def lost_file(self) -> str:
         """Return a file that the newest state needs, and that is missing or cut. Empty if there is none."""
@@ -295,10 +353,10 @@ def clear_text(file: BufferedReader, identity: Identity | None) -> Iterator[Bina
             yield clear
 
 
-def check_file(file: BufferedReader, identity: Identity | None) -> BackupResult:
+def check_file(file: BufferedReader, identity: Identity | None, trusted: Sequence[WriteKey]) -> BackupResult:
     """Read a backup to its end, and return what it has. Its `size_bytes` is 0. Raises as a restore does."""
     with clear_text(file, identity) as clear:
-        header, end = (chunk for chunk in read_backup(clear) if isinstance(chunk, (Header, End)))
+        header, end = (chunk for chunk in read_backup(clear, trusted) if isinstance(chunk, (Header, End)))
     assert isinstance(header, Header)
     assert isinstance(end, End)
     return BackupResult(header.revision, end.records, end.leases, 0, end.digest)
@@ -324,9 +382,15 @@ class DirectoryReader:
     All methods raise `Refused`, `KeyNeeded`, `StartupError` (`key_unusable`), and OSError.
     """
 
-    def __init__(self, path: str, identity: Identity | None) -> None:
+    def __init__(self, path: str, identity: Identity | None, trusted: Sequence[WriteKey]) -> None:
+        """If there are `trusted` keys, accept only what one of them has signed."""
         self._path, self._identity = path, identity
-        self.manifest = read_manifest(path)
+        self.manifest, is_accepted = read_manifest(path, trusted)
+        if not is_accepted:
+            raise unauthenticated(path)
+        # Without a private key, only `check` works. It compares all hashes with the manifest, so it needs no other
+        # signature, and still passes when older files were signed with a write key that has been replaced.
+        self._trusted = trusted if identity else ()
         self.spans = [
             Span(chain.bases[0].revision, chain.revision, chain.bases[0].time_ms, chain.time_ms, len(chain.bases))
             for chain in self.manifest.chains
@@ -437,7 +501,7 @@ class DirectoryReader:
                 with self._opened(_base_name(base.segment)) as file:
                     self._check_hash(base, file)
                     try:
-                        check_file(file, self._identity)
+                        self._check_digest(base, check_file(file, self._identity, self._trusted).digest)
                     except KeyNeeded:
                         is_read = False
                 done_bytes += os.path.getsize(path)
@@ -493,13 +557,19 @@ class DirectoryReader:
             raise self._damaged(_base_name(base.segment), "is damaged")
         file.seek(0)
 
+    def _check_digest(self, base: Base, digest: bytes) -> None:
+        if base.digest not in (b"", digest):  # 2.0.0 saved none
+            raise self._damaged(_base_name(base.segment), "was replaced while it was being read")
+
     def _records(self, base: Base) -> Generator[Commit, None, None]:
         with self._opened(_base_name(base.segment)) as file:
             self._check_hash(base, file)
             with clear_text(file, self._identity) as clear:
-                for chunk in read_backup(clear):
+                for chunk in read_backup(clear, self._trusted):
                     if isinstance(chunk, Records):
                         yield Commit(base.revision, 0, chunk.records, ())
+                    elif isinstance(chunk, End):
+                        self._check_digest(base, chunk.digest)
 
     def _steps(self, chain: Chain, base: Base) -> Generator[Step, None, None]:
         step = None
@@ -523,10 +593,13 @@ class DirectoryReader:
                 while (offset := file.tell()) < end or not offset:
                     frame = file.read(_FRAME_BYTES)
                     body = file.read(min(int.from_bytes(frame[:4], "big"), _STEP_BYTES_MAX))
-                    link = hashlib.sha256(link + body).digest()
+                    position, link = (chain.salt, name, link), hashlib.sha256(link + body).digest()
                     if link != frame[4:] or len(body) != int.from_bytes(frame[:4], "big"):
                         other = f", or {before} is cut" if before and not offset else ""
                         raise self._damaged(name, f"is cut or damaged at offset {offset}{other}")
+                    signatures, _, body = body.partition(b"\n") if chain.salt else (b"", b"", body)
+                    if not is_signed(self._trusted, signatures, "step", *position, body):
+                        raise self._damaged(name, f"has a step at offset {offset} that your key has not signed there")
                     yield name, body
         if link != chain.link:
             raise self._damaged(name, f"does not end as {MANIFEST} says")

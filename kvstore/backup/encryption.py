@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from io import BufferedReader
 from typing import Any, BinaryIO, Literal
 
+from kvstore.backup.authentication import WriteKey
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.system.files.private import check_private
 from kvstore.system.installed import not_installed
@@ -37,6 +38,7 @@ class Identity:
         if not keys:
             raise _unusable(f"{path} has no private key of age, which begins with AGE-SECRET-KEY-")
         self.path, self.keys = path, keys
+        self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]
 
     def decrypt(self, message: bytes) -> bytes:
         """Return the clear text of what `encrypter` has made. Raises `StartupError` if no key is the right one."""
@@ -48,18 +50,18 @@ class Identity:
         return clear
 
 
-def encrypter(recipients: Sequence[str]) -> Callable[[bytes], bytes]:
+def encrypter(recipients: Sequence[WriteKey]) -> Callable[[bytes], bytes]:
     """Return a function that encrypts one message. `recipients` and the errors are those of `encrypting`."""
     pyrage, keys = _pyrage(), _public_keys(recipients)
     return lambda message: pyrage.encrypt(message, keys)
 
 
-def _public_keys(recipients: Sequence[str]) -> list[Any]:
+def _public_keys(recipients: Sequence[WriteKey]) -> list[Any]:
     pyrage = _pyrage()
     try:
-        return [pyrage.x25519.Recipient.from_str(text) for text in recipients]
+        return [pyrage.x25519.Recipient.from_str(key.recipient) for key in recipients]
     except pyrage.RecipientError:
-        raise _unusable("a recipient is not a public key of age, which begins with age1") from None
+        raise _unusable("a write key does not begin with a valid public key of age: copy it again") from None
 
 
 def is_encrypted(file: BufferedReader) -> bool:
@@ -69,9 +71,9 @@ def is_encrypted(file: BufferedReader) -> bool:
 
 
 @contextmanager
-def encrypting(file: BinaryIO, recipients: Sequence[str]) -> Iterator[BinaryIO]:
-    """Open a stream for a block. All that is written to it gets into `file`, encrypted. The owner of any of the public
-    keys `recipients` can read it. Raises `StartupError` if one is not a public key of age."""
+def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[BinaryIO]:
+    """Open a stream for a block. All that is written to it gets into `file`, encrypted. The owner of any of the
+    `recipients` can read it. Raises `StartupError` if one has no valid public key of age."""
     pyrage, keys = _pyrage(), _public_keys(recipients)
     with _piped("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream

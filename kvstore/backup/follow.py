@@ -14,6 +14,7 @@ two times: the earliest and the latest that is possible.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,7 +28,7 @@ from kvstore.backup.directory import Base, DirectoryWriter, file_sha256
 from kvstore.backup.take import Listener, Source, back_up_to
 from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.protocol.model import INT64_MAX, ChangesPage, Fingerprint, ReadChanges, Renewal
+from kvstore.protocol.model import INT64_MAX, BackupResult, ChangesPage, ReadChanges, Renewal
 from kvstore.system.env import Log, SystemClock
 
 T = TypeVar("T")
@@ -58,9 +59,9 @@ _ROLLED_BACK = (
 
 
 class _Making(NamedTuple):
-    """A base that is being written. The task returns its fingerprint and its hash."""
+    """A base that is being written. The task returns its summary and its hash."""
 
-    task: asyncio.Task[tuple[Fingerprint, bytes]]
+    task: asyncio.Task[tuple[BackupResult, bytes]]
     segment: int
     link: bytes
 
@@ -119,6 +120,8 @@ class Follower:
         """Save one page of changes, and do what is due. Returns whether nothing was left. Raises as `run` does, and
         `Unavailable`."""
         writer, now = self._writer, asyncio.get_running_loop().time
+        if not writer.is_trusted:
+            await self._set_aside()
         if not self._is_checked:
             await self._check_cluster()
             await self._drop_old()  # first, because the disk may be full
@@ -168,6 +171,14 @@ class Follower:
         manifest.ancestors = manifest.ancestors or (status.cluster_id, *status.ancestors)
         self._check_id(status.cluster_id)
         self._is_checked = True
+
+    async def _set_aside(self) -> None:
+        """Start afresh in a directory that our keys have not signed, unless it belongs to another cluster."""
+        await self._page(_NOTHING)
+        previous = await _in_thread(self._writer.set_aside)
+        why = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
+        self._log.error("a new base begins", why=why)
+        self._writer.manifest.problem, self._needs_chain = why, True
 
     def _check_id(self, cluster_id: str) -> None:
         for own in self._writer.manifest.ancestors[:1]:
@@ -288,12 +299,13 @@ class Follower:
         segment, path = writer.begin_base()
         chain.renewed_ms, chain.access_digest = 0, b""  # so the next step has all leases and all access keys
 
-        async def write() -> tuple[Fingerprint, bytes]:
+        async def write() -> tuple[BackupResult, bytes]:
+            sha = hashlib.sha256()  # a hash that will be signed must not come from the disk, where others may write
             made = await back_up_to(
-                self._client, path, overwrite=True, progress=lambda done, total: None, recipients=writer.recipients
+                self._client, path, overwrite=True, progress=lambda *_: None, keys=writer.keys, on_encrypted=sha.update
             )
             await self._check_cluster()
-            return (made.revision, made.checksum), await asyncio.to_thread(file_sha256, path)
+            return made, sha.digest() if writer.keys else await asyncio.to_thread(file_sha256, path)
 
         self._making = _Making(asyncio.create_task(write()), segment, chain.link)
 
@@ -302,7 +314,7 @@ class Follower:
         (`history_diverged`) if the two are not of one history."""
         writer, chain = self._writer, self._writer.chain
         try:
-            (revision, checksum), sha256 = making.task.result()
+            made, sha256 = making.task.result()
         except (Refused, Unavailable) as error:
             self._log.warning("a base failed, and begins again", error=str(error))
             self._making, self._base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
@@ -310,16 +322,16 @@ class Follower:
             if self._base_failures > _BASE_FAILURES_MAX:
                 writer.manifest.problem = f"{self._base_failures} bases in a row have failed: {error}"
             return
-        if chain.revision < revision or self._needs_chain:
+        if chain.revision < made.revision or self._needs_chain:
             return
-        for fingerprint in ((revision, checksum), chain.fingerprint):
+        for fingerprint in ((made.revision, made.checksum), chain.fingerprint):
             await self._page(replace(_NOTHING, fingerprint=fingerprint))
-        chain.bases.append(Base(making.segment, making.link, revision, chain.time_ms, sha256))
+        chain.bases.append(Base(making.segment, making.link, made.revision, chain.time_ms, sha256, made.digest))
         writer.manifest.recipients, self._base_failures = writer.recipients, 0
         self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
         await self._commit()
         await _in_thread(writer.remove_unused)
-        self._log.info("a base is complete", revision=revision, time=show_time(chain.time_ms))
+        self._log.info("a base is complete", revision=made.revision, time=show_time(chain.time_ms))
 
     async def stop_base(self) -> None:
         """Give up the base that is being written, if there is one."""
@@ -333,9 +345,11 @@ class Follower:
         if self._making is not None or not writer.manifest.chains:
             return
         # With the earlier of two clocks, one that jumps ahead drops nothing.
-        if writer.drop_before(min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms):
+        oldest_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms
+        if writer.drop_before(oldest_ms):
             await self._commit()
             await _in_thread(writer.remove_unused)
+        await _in_thread(lambda: writer.remove_previous(oldest_ms))
 
 
 async def _in_thread(work: Callable[[], T]) -> T:

@@ -6,7 +6,8 @@
 Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
 revoked certificates, then `Records` in the order of keys, then `Leases`, and last an `End`. The end has the counts, the
 digest of the records, and a SHA-256 of all bytes before it. So a file that was cut, or in which a single byte changed,
-is refused as damaged. Use nothing of a file before its end was read.
+is refused as damaged. Use nothing of a file before its end was read. In an encrypted backup, the end also has the
+signatures of that SHA-256 (`authentication.py`).
 
 Every later format must begin in the same way: with such a line, and with a `Header` that names the same format. If the
 two agree, the file is of another format. If they do not, it is damaged.
@@ -19,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, TypeVar, Union
 
 import google_crc32c
@@ -27,6 +28,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec import Struct
 
+from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import AccessKey, Record
@@ -99,6 +101,7 @@ class End(Struct, array_like=True, frozen=True, tag=3):
     records: int
     digest: bytes
     sha256: bytes
+    signatures: bytes = b""
 
 
 Chunk = Union[Header, Access, Revoked, Leases, Records, End]
@@ -145,9 +148,10 @@ class BackupWriter:
         if self._records_bytes >= CHUNK_BYTES:
             self._end_chunk()
 
-    def end(self) -> End:
+    def end(self, keys: Sequence[WriteKey] = ()) -> End:
         """Write the end and return it. The caller still has to sync the file."""
-        end = End(self._leases, self._count, self._hash.digest(), self._sha.digest())
+        sha256 = self._sha.digest()
+        end = End(self._leases, self._count, self._hash.digest(), sha256, sign(keys, "file", sha256))
         self._chunk(end)
         return end
 
@@ -166,10 +170,11 @@ class BackupWriter:
         self.size_bytes += len(data)
 
 
-def read_backup(file: BinaryIO) -> Iterator[Chunk]:
+def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Chunk]:
     """Yield every chunk of a file, in order, after checking it. The `End` comes last, and only if the file is whole.
 
-    Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`.
+    Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`, and `backup_unauthenticated` if
+    there are `trusted` keys and none of them has signed the file.
     """
     sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
@@ -209,6 +214,8 @@ def read_backup(file: BinaryIO) -> Iterator[Chunk]:
             raise _damaged(offset, "its records or leases are not those that its end describes")
         elif chunk.sha256 != sha.digest() or file.read(1):
             raise _damaged(offset, "its checksum is wrong, or something follows after its end")
+        elif not is_signed(trusted, chunk.signatures, "file", chunk.sha256):
+            raise unauthenticated("the backup file")
         yield chunk
         if isinstance(chunk, End):
             return

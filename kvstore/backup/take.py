@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.encryption import encrypting
 from kvstore.backup.format import FORMAT, BackupWriter, Header, SavedLease
 from kvstore.protocol.errors import KvError, Refused, Unavailable
@@ -108,14 +109,15 @@ async def back_up_to(
     *,
     overwrite: bool,
     progress: Progress,
-    recipients: Sequence[str] = (),
+    keys: Sequence[WriteKey] = (),
+    on_encrypted: Callable[[bytes], object] = lambda block: None,
 ) -> BackupResult:
-    """Write a backup to a new file at `path`. See `Client.backup`. With `recipients`, it is encrypted for these public
-    keys. Such a backup cannot start again with another node."""
+    """Write a backup to a new file at `path`. See `Client.backup`. With `keys`, it is signed and encrypted, and
+    `on_encrypted` gets each block of the file. Such a backup cannot start again with another node."""
     place = _free_place(path, overwrite)
     with new_file(place) as opened:
-        with encrypting(opened, recipients) if recipients else nullcontext(opened) as stream:
-            made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened))
+        with encrypting(cast(BinaryIO, _Tee(opened, on_encrypted)), keys) if keys else nullcontext(opened) as stream:
+            made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened), keys=keys)
         opened.flush()
         await asyncio.to_thread(disk.sync, opened.fileno())  # for a large file, the disk may take seconds
     sync_directory_of(place)
@@ -137,11 +139,11 @@ def _syncing(file: BinaryIO) -> InThread:
     return lambda work, records: asyncio.to_thread(write, work, records)
 
 
-async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, recipients: Sequence[str]) -> BackupResult:
+async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, keys: Sequence[WriteKey]) -> BackupResult:
     """Write a backup into an open stream, such as standard output. Nothing that was written is taken back, so the
     backup cannot start again with another node once its first page has come. Raises `OSError` if a write fails."""
-    with encrypting(stream, recipients) if recipients else nullcontext(stream) as clear:
-        made = await back_up(client, cast(BinaryIO, _ForwardOnly(clear)), version(), progress)
+    with encrypting(stream, keys) if keys else nullcontext(stream) as clear:
+        made = await back_up(client, cast(BinaryIO, _ForwardOnly(clear)), version(), progress, keys=keys)
     stream.flush()
     if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
         await asyncio.to_thread(disk.sync, stream.fileno())
@@ -176,6 +178,17 @@ class _ForwardOnly:
         return False
 
 
+class _Tee:
+    """Passes all that is written to a file to a function as well."""
+
+    def __init__(self, file: BinaryIO, copy: Callable[[bytes], object]) -> None:
+        self._file, self._copy, self.flush = file, copy, file.flush
+
+    def write(self, block: bytes) -> int:
+        self._copy(block)
+        return self._file.write(block)
+
+
 class Source(Protocol):
     """The calls of the client that a backup uses."""
 
@@ -198,12 +211,13 @@ async def back_up(
     progress: Progress = lambda done, all: None,
     wall_ms: Callable[[], int] = SystemClock.wall_ms,
     in_thread: InThread = asyncio.to_thread,
+    keys: Sequence[WriteKey] = (),
 ) -> BackupResult:
     """Write all records and leases, as they are at one revision, into an open file.
 
     The memory that it needs is a few pages of records. New writes cannot delay its end. If the node that it reads from
     is lost, it starts again with another node. `wall_ms` returns the time that is noted in the file, and `in_thread`
-    runs a function in a thread. Raises `Unavailable` if no node could be read to the end.
+    runs a function in a thread. `keys` sign the file. Raises `Unavailable` if no node could be read to the end.
     """
     status = await client.status()
     access_keys = await client.access_list()
@@ -223,7 +237,7 @@ async def back_up(
             continue
         try:
             header = Header(FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
-            return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
+            return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread, keys)
         except (Refused, Unavailable):
             if attempt == _ATTEMPTS_MAX or start is None:
                 raise
@@ -261,6 +275,7 @@ async def _write(
     pages: AsyncGenerator[ExportPage, None],
     progress: Progress,
     in_thread: InThread,
+    keys: Sequence[WriteKey],
 ) -> BackupResult:
     writer = BackupWriter(file)
     leased: set[int] = set()
@@ -296,7 +311,7 @@ async def _write(
         # soon after a restore.
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
     writer.leases(tuple(leases[lease] for lease in sorted(leases)))
-    end = writer.end()
+    end = writer.end(keys)
     return BackupResult(revision, end.records, end.leases, writer.size_bytes, end.digest, checksum)
 
 

@@ -7,9 +7,10 @@ import json
 import os
 import re
 import signal
+import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from io import BufferedReader
@@ -19,6 +20,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import asdict
 
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Replay, show_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
 from kvstore.backup.encryption import Identity
@@ -41,6 +43,9 @@ DIFFERS, NOT_COMPARED = 1, 3
 _CLOCKS_DIFFER_S = 60
 # Under its other names, --force would replace the link in /dev by a file.
 _STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
+# The capacity of a pipe, so that no read ends within a word.
+_PIPE_BYTES = 64 * 1024
+_UNAUTHENTICATED = "unauthenticated: no signature was verified, so anybody who can write to it may have forged it"
 
 
 class Duration(click.ParamType[float]):
@@ -74,7 +79,10 @@ class Moment(click.ParamType[int]):
 identity_option = click.option(
     "--identity",
     type=AbsolutePath(exists=True, dir_okay=False),
-    help="The file with the private key of age, if the backup is encrypted.",
+    help="The file with the private key of age. It decrypts the backup, and proves that it is authentic.",
+)
+unauthenticated_option = click.option(
+    "--allow-unauthenticated", is_flag=True, help="Verify no signatures, for an encrypted backup of 2.0.0 or earlier."
 )
 
 
@@ -89,14 +97,18 @@ identity_option = click.option(
 )
 @click.option("--check", is_flag=True, help="Write nothing, but prove that FILE can be restored. Needs no cluster.")
 @identity_option
+@unauthenticated_option
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option(
-    "--recipient",
-    "recipients",
+    "--write-key",
+    "write_keys",
     multiple=True,
-    metavar="age1…",
-    help="Encrypt the file for this public key of age. May be repeated: then any of the private keys can restore it.",
+    envvar="KVSTORE_WRITE_KEYS",
+    help="Encrypt and sign with this key. May be repeated. It is a secret, so prefer the variable KVSTORE_WRITE_KEYS.",
 )
+@click.option("--print-write-key", is_flag=True, help="FILE has a private key of age: print its write key.")
+@click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
+@click.option("--labels", is_flag=True, help="With --follow: keep the last word from a pipe in the manifest.")
 @output_option
 @connection_options
 def backup(
@@ -106,8 +118,12 @@ def backup(
     base_every: float,
     check: bool,
     identity: str | None,
+    allow_unauthenticated: bool,
     force: bool,
+    write_keys: tuple[str, ...],
+    print_write_key: bool,
     recipients: tuple[str, ...],
+    labels: bool,
     output: str,
     connection: Connection,
 ) -> None:
@@ -121,7 +137,7 @@ def backup(
       kvstore backup --check backups
 
     The file holds all records and leases, as they are at one revision. It does not hold older revisions, sessions and
-    members. Only you can read it: keep it so, because it holds everything, or encrypt it with --recipient. The cluster
+    members. Only you can read it: keep it so, because it holds everything, or encrypt it with --write-key. The cluster
     stays in use meanwhile. --timeout is for each page of records.
 
     FILE appears when it is complete and on the disk. Until then it is called FILE.*.part. If the command was killed,
@@ -136,78 +152,102 @@ def backup(
 
     \b
     Exit code 0: done.
-    Exit code 1: the file cannot be written. With --check: it is damaged, or has a gap.
+    Exit code 1: the file cannot be written. With --check: it is damaged, has a gap, or is not signed with your key.
     Exit code 2: FILE exists already.
     Exit code 3: no node could be read to the end.
     Exit code 5: the directory is in use, or belongs to another cluster.
 
     After an error, FILE is as it was, unless the message says otherwise.
     """
-    mode, allowed = "a single backup", {"force", "recipients"}
-    if follow or check:
-        mode, allowed = (
-            ("--check", {"check", "identity"})
-            if check
-            else ("--follow", {"follow", "keep", "base_every", "recipients"})
-        )
+    modes = {
+        "--print-write-key": {"print_write_key"},
+        "--check": {"check", "identity", "allow_unauthenticated"},
+        "--follow": {"follow", "keep", "base_every", "recipients", "labels"},
+        "a single backup": {"force", "recipients"},
+    }
+    mode = [*modes][[print_write_key, check, follow, True].index(True)]
     context = click.get_current_context()
     for option in context.command.params:
-        if option.name in {"follow", "keep", "base_every", "identity", "force", "recipients"} - allowed and (
+        if option.name in set().union(*modes.values()) - modes[mode] and (
             context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT
         ):
             raise click.UsageError(f"{option.opts[0]} cannot be used for {mode}")
-    if check:
-        _check(file, None if identity is None else Identity(identity), output)
+    keys = [WriteKey.parse(text) for text in write_keys]
+    if set(recipients) - {key.recipient for key in keys}:
+        raise click.UsageError(
+            "encrypted backups are signed, so a public key is not enough. Where you keep its private key, run "
+            "`kvstore backup --print-write-key age.key`. Then set KVSTORE_WRITE_KEYS to the output here"
+        )
+    if print_write_key:
+        with _disk_may_fail(f"read {file}"):
+            key = Identity(file).write_keys[0]  # a shop's second key has a public key that must stay secret
+        say(f"{key.recipient}:{key.secret}")
+    elif check:
+        private = None if identity is None else Identity(identity)
+        _check(file, private, () if allow_unauthenticated else private.write_keys if private else keys, output)
     elif follow:
-        _follow(file, recipients, keep, base_every, connection)
+        _follow(file, keys, keep, base_every, labels, connection)
     else:
-        _write_file(file, force, recipients, output, connection)
+        _write_file(file, force, keys, output, connection)
 
 
-def _follow(path: str, recipients: tuple[str, ...], keep_s: float, base_every_s: float, connection: Connection) -> None:
+def _follow(
+    path: str, keys: Sequence[WriteKey], keep_s: float, base_every_s: float, labels: bool, connection: Connection
+) -> None:
     if path in _STANDARD_OUTPUT or (os.path.exists(path) and not os.path.isdir(path)):
         raise click.UsageError("--follow needs a directory; it makes one that is missing")
+    if labels and stat.S_IFMT(os.fstat(0).st_mode) not in (stat.S_IFIFO, stat.S_IFSOCK):
+        raise click.UsageError("--labels needs a pipe as standard input")
     log = server_log("backup", "auto", "info")
 
+    def read_label() -> None:
+        if not (read := os.read(0, _PIPE_BYTES)):
+            asyncio.get_running_loop().remove_reader(0)
+        for word in read.split():
+            writer.manifest.label = word.decode(errors="replace")
+
     async def run(client: Client) -> None:
+        if labels:
+            asyncio.get_running_loop().add_reader(0, read_label)
         following = asyncio.create_task(Follower(client, writer, log, keep_s=keep_s, base_every_s=base_every_s).run())
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, following.cancel)
-        log.info("following", directory=path, encrypted=bool(recipients))
+        log.info("following", directory=path, encrypted=bool(keys))
         with suppress(asyncio.CancelledError):
             await following
 
     advice = "If the disk is full, free some space or lower --keep. Then start again: the follower goes on where it was"
-    with _disk_may_fail(f"write {path}", advice), closing(DirectoryWriter(path, recipients)) as writer:
+    with _disk_may_fail(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
         connection.call(run)
 
 
-def _check(file: str, identity: Identity | None, output: str) -> None:
+def _check(file: str, identity: Identity | None, trusted: Sequence[WriteKey], output: str) -> None:
     with _disk_may_fail(f"read {file}"), _key_may_lack(), progress("MiB") as report:
         if file == "-" or not os.path.isdir(file):
             with _open(file) as opened:
-                made = check_file(opened, identity)
+                made = check_file(opened, identity, trusted)
             digest = made.digest.hex()
             document = {"revision": made.revision, "records": made.records, "leases": made.leases, "digest": digest}
             text = f"{made.records} records and {made.leases} leases at revision {made.revision}, digest {digest}"
         else:
-            reader = DirectoryReader(file, identity)
+            reader = DirectoryReader(file, identity, trusted)
             while True:  # it repeats only if a follower has dropped an old base meanwhile
                 try:
                     is_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
                     break
                 except Refused:
-                    before, reader = reader, DirectoryReader(file, identity)
+                    before, reader = reader, DirectoryReader(file, identity, trusted)
                     if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
                         raise
             span = reader.spans[-1]  # a chain of 1.0.0 may come before it
             document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": is_read}
             text = "; and ".join(map(str, reader.spans))
             text += "" if is_read else ". Only hashes were compared: --identity also proves the private key"
-    print_result(output, {"file": file, **document}, f"{file} is whole: {text}")
+    text += ". It is authentic" if trusted else f". It is {_UNAUTHENTICATED}"
+    print_result(output, {"file": file, **document, "authenticated": bool(trusted)}, f"{file} is whole: {text}")
 
 
-def _write_file(file: str, force: bool, recipients: tuple[str, ...], output: str, connection: Connection) -> None:
+def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, connection: Connection) -> None:
     is_stream = file in _STANDARD_OUTPUT
     if is_stream:
         if sys.stdout.isatty():
@@ -224,8 +264,8 @@ def _write_file(file: str, force: bool, recipients: tuple[str, ...], output: str
 
         async def write(client: Client) -> BackupResult:
             if is_stream:
-                return await back_up_into(client, binary_output(), done, recipients)
-            return await back_up_to(client, file, overwrite=force, progress=done, recipients=recipients)
+                return await back_up_into(client, binary_output(), done, keys)
+            return await back_up_to(client, file, overwrite=force, progress=done, keys=keys)
 
         made = connection.call(lambda client: noted(client, write(client)))
     digest = made.digest.hex()
@@ -293,6 +333,7 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
     help="All nodes of the new cluster, as for `kvstore serve`. Without it, this node is the only one.",
 )
 @identity_option
+@unauthenticated_option
 @token_option
 @output_option
 def restore(
@@ -306,6 +347,7 @@ def restore(
     data_dir: str,
     peers: str | None,
     identity: str | None,
+    allow_unauthenticated: bool,
     cluster_token: str | None,
     output: str,
 ) -> None:
@@ -337,7 +379,7 @@ def restore(
 
     \b
     Exit code 0: done.
-    Exit code 1: FILE is damaged or does not have that state, or a disk failed.
+    Exit code 1: FILE is damaged, is not signed with your key or does not have that state, or a disk failed.
     Exit code 2: wrong usage.
     Exit code 5: the directory is not empty or is in use, or the name is not valid.
 
@@ -373,16 +415,20 @@ def restore(
         progress("records") as report,
     ):
         keys = None if identity is None else Identity(identity)
+        trusted = () if keys is None or allow_unauthenticated else keys.write_keys
         source: BinaryIO | Replay
         if is_directory:
-            source = DirectoryReader(file, keys).replay(revision=revision, at_ms=at_ms, chain=chain or 0)
+            reader = DirectoryReader(file, keys, trusted)
+            source = reader.replay(revision=revision, at_ms=at_ms, chain=chain or 0)
             source.as_at_end, source.as_at_moment = taken_keys, ignored
         else:
             source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
             SystemFiles(), SystemChance(), RocksStorage, source, data_dir, name, members, cluster_token or "",
-            lambda records: report(records, 0),
+            lambda records: report(records, 0), trusted,
         )  # fmt: skip
+    if not trusted:
+        say(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCKS_DIFFER_S:
         say(
@@ -419,14 +465,21 @@ def restore(
         "access_keys": restored.access_keys,
         "later_keys": restored.later_keys,
         "changed_keys": restored.changed_keys,
+        "authenticated": bool(trusted),
     }
     text = (
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
+    # An older authentic backup in place of the newest one can be recognized only by its date.
+    document["time"] = document["backup_end"] = show_time(
+        source.time_ms if isinstance(source, Replay) else restored.made_ms
+    )
+    text += f" at {document['time']}"
     if isinstance(source, Replay):
-        document |= {"time": show_time(source.time_ms), "warnings": source.warnings}
-        text += f" at {show_time(source.time_ms)}"
+        end = show_time(reader.manifest.chains[-1].time_ms)
+        document |= {"backup_end": end, "label": reader.manifest.label, "warnings": source.warnings}
+        text += f". The backup ends at {end}"
         for warning in source.warnings:
             say(f"warning: {warning}", err=True)
     if len(members) > 1:

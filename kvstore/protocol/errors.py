@@ -227,6 +227,7 @@ REFUSED_CODES = frozenset(
         "not_caught_up",
         "cannot_remove_leader",
         "backup_damaged",  # cut, changed, or not a backup
+        "backup_unauthenticated",  # not signed with the given key: forged, of 2.0.0 or earlier, or made without keys
         "backup_format_newer",
         "backup_format_older",
         "backup_incomplete",  # the directory of backups does not have the state that was asked for

@@ -6,13 +6,14 @@ Each of these locks the directory, so it cannot meet a running node.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, BinaryIO
 
 from msgspec import Raw, Struct, msgpack
 
 from kvstore.backup import format as backup
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Replay
 from kvstore.backup.restore import FIRST_TERM, Restoring, first_index
 from kvstore.protocol import codec, versions
@@ -62,9 +63,10 @@ def restore(
     members: tuple[Member, ...],
     token: str,
     progress: Callable[[int], object] = lambda records: None,
+    trusted: Sequence[WriteKey] = (),
 ) -> Restored:
     """Restore a backup into `data_dir`, which must be empty or missing. It becomes that of the node `name`.
-    `file` is one backup, or a base with the changes after it.
+    `file` is one backup, or a base with the changes after it. If there are `trusted` keys, one must have signed it.
 
     The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
     then they bootstrap one cluster at their first start. Its id is new, so no other cluster can mix with it.
@@ -92,7 +94,7 @@ def restore(
                 if isinstance(file, Replay):
                     restored = _fill_by_replay(filling, file, configuration, progress)
                 else:
-                    restored = _fill(filling, file, configuration, progress)
+                    restored = _fill(filling, backup.read_backup(file, trusted), configuration, progress)
             founding = from_backup(bootstrap_hash([member.name for member in members], token), restored.backup_sha256)
             directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
@@ -196,11 +198,13 @@ def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress
     )
 
 
-def _fill(filling: Restoring, file: BinaryIO, members: bytes, progress: Callable[[int], object]) -> Restored:
+def _fill(
+    filling: Restoring, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
+) -> Restored:
     header: backup.Header | None = None
     access_keys: tuple[AccessKey, ...] = ()
     records = 0
-    for chunk in backup.read_backup(file):
+    for chunk in chunks:
         if isinstance(chunk, backup.Header):
             header = chunk
             continue

@@ -87,7 +87,7 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
         revision = max(node["status"]["revision"] for node in nodes if node["status"])
 
         async def is_saved() -> bool:
-            spans = DirectoryReader(str(backups), None).spans if (backups / "MANIFEST").exists() else []
+            spans = DirectoryReader(str(backups), None, ()).spans if (backups / "MANIFEST").exists() else []
             return bool(spans) and spans[-1].last_revision >= revision
 
         await until(is_saved, PATIENCE_S, f"the follower has saved revision {revision}")

@@ -1,5 +1,6 @@
-# Saves every change of the store on a volume of its own. The secret `backup` has KVSTORE_URL, and RECIPIENT: the public
-# key that encrypts the backups. There are no probes: the nodes raise an alarm if the backup is late or has failed.
+# Saves every change of the store on a volume of its own. The secret `backup` has KVSTORE_URL, and KVSTORE_WRITE_KEYS,
+# which encrypts and signs the backups. If it still has the RECIPIENT of 2.0.0, a missing write key is an error.
+# There are no probes: the nodes raise an alarm if the backup is late or has failed.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

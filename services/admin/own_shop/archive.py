@@ -8,6 +8,9 @@
 The file `backup-keys` has two private keys of age, and never changes: all other secrets are in the backups. The first
 key is for the store, whose manifest shows its public key. The second is for the files. Its public key stays secret, so
 that somebody who can write to the backups cannot plant settings or code.
+
+Each archive contains the time at which it was saved, and the store's signed manifest has that of the newest one as its
+label. So an older archive cannot take the place of the newest.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import MASTER_KEY
 
 ERASURES: Final = "data/erased-accounts"
+SAVED_AT: Final = "saved-at"  # this entry of an archive has milliseconds since 1970
 MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
 _SAVED: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
 _MANIFEST: Final = "store/MANIFEST"
@@ -57,11 +61,12 @@ class Keys:
         self.recipient = str(of_store.to_public())
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
 
-    def pack(self, folder: Path, files: list[Path]) -> bytes:
+    def pack(self, folder: Path, files: list[Path], saved_ms: int = 0) -> bytes:
         """Return an encrypted archive of files of the folder. Raises OSError and `kvstore.StartupError`."""
         if sum(path.stat().st_size for path in files) > _BYTES_MAX:
             raise kvstore.StartupError(f"the shop's files have over {_BYTES_MAX >> 20} MiB: make the overlay smaller")
         with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
+            archive.writestr(SAVED_AT, str(saved_ms))
             for path in files:
                 try:
                     archive.writestr(str(path.relative_to(folder)), path.read_bytes())
@@ -106,7 +111,7 @@ class Generation(NamedTuple):
         if not any(manifest.parent.glob("*.base")) and not manifest.exists():
             return cls(0, 0, path)
         checksum, _, body = (manifest.read_bytes() if manifest.exists() else b"").partition(b"\n")
-        if checksum != hashlib.sha256(body).hexdigest().encode():
+        if checksum.partition(b" ")[0] != hashlib.sha256(body).hexdigest().encode():
             advice = f"Get it from a copy, or restore from the last .base file beside it, or else move {path} away"
             raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
         if whole := [chain for chain in msgspec.json.decode(body)["chains"] if chain["bases"]]:

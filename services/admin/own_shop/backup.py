@@ -25,6 +25,7 @@ import structlog
 import kvstore
 from services.admin.own_shop.archive import (
     ERASURES,
+    SAVED_AT,
     Generation,
     Keys,
     archives_in,
@@ -38,6 +39,7 @@ from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file
 from services.shared.store.connecting import connect_service
+from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -62,7 +64,9 @@ class Backup:
     def __init__(self, endpoints: str, folder: Path, target: Path) -> None:
         self._endpoints, self._folder, self._target, self._local = endpoints, folder, target, local_backups(folder)
         self._keys = Keys(folder / KEYS)
+        self._write_key = ""  # the follower gets only this, so it cannot decrypt
         self._saved: object = None  # what the newest archive was made of
+        self._saved_ms = 0  # and when
         self._has_check_failed = False
 
     async def run(self) -> None:
@@ -85,7 +89,8 @@ class Backup:
         """Return the directory to write to. Its name depends on the mount point: if the disk is mounted late, the
         follower of the bare directory must fail, and not overwrite the disk's manifest with its own."""
         target = self._target.resolve()
-        place = hashlib.sha256(bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
+        # The prefix leaves the unsigned generations of 2.0.0 as they are, until they expire.
+        place = hashlib.sha256(b"signed" + bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
         first = target / self._keys.shop / f"{cluster_id}-{place}"
         return max(series_of(first), key=number_of, default=first)
 
@@ -96,13 +101,17 @@ class Backup:
         except (OSError, kvstore.StartupError):  # the follower would refuse this manifest for ever
             _replace(generation)
             raise
-        options = ("--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient)
-        async with self._kvstore("--follow", generation / "store", *options) as follower, asyncio.TaskGroup() as tasks:
+        self._write_key = self._write_key or await self._derive_write_key()
+        options = (generation / "store", "--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient, "--labels")
+        async with self._kvstore("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
+            assert follower.stdin is not None
             tasks.create_task(self._keep_checking(generation))
-            last_problem = ""
+            last_problem, label = "", 0
             while follower.returncode is None:
                 require_disk(self._target, self._local)
                 problem = self.save_files(generation)  # the store is still saved if this fails
+                if label != self._saved_ms:
+                    follower.stdin.write(b"%d\n" % (label := self._saved_ms))
                 if problem and problem != last_problem:
                     log.error("the shop's files cannot be saved now", error=problem)
                 last_problem, disk = problem, shutil.disk_usage(self._target)
@@ -115,6 +124,13 @@ class Backup:
                 await _report(store, status)
                 await asyncio.sleep(_POLL_S)
             raise kvstore.StartupError(f"`kvstore backup --follow` has ended with the code {follower.returncode}")
+
+    async def _derive_write_key(self) -> str:
+        async with self._kvstore("--print-write-key", self._folder / KEYS, output=PIPE) as printer:
+            write_key, error = map(os.fsdecode, await printer.communicate())
+        if printer.returncode:
+            raise kvstore.StartupError(error, code="key_unusable")
+        return write_key
 
     def save_files(self, generation: Path) -> str:
         """Write the archive of the day, if a file has changed. Return why that has failed, or an empty text."""
@@ -129,8 +145,8 @@ class Backup:
                     return f"{self._folder / name} is missing. A new shop makes it within seconds"
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._saved or not archive.exists():
-                replace_file(archive, self._keys.pack(self._folder, files))
-                self._saved = state
+                replace_file(archive, self._keys.pack(self._folder, files, saved_ms := now_ms()))
+                self._saved, self._saved_ms = state, saved_ms
         except (OSError, kvstore.StartupError) as error:
             return str(error)
         return ""
@@ -160,14 +176,16 @@ class Backup:
 
     async def check(self, generation: Path) -> None:
         """Decrypt and read a whole generation. Raises OSError and `kvstore.StartupError`."""
-        for archive in archives_in(generation):
-            await asyncio.to_thread(self._keys.unpack, archive)
+        newest_ms = self._saved_ms
+        times = [(await asyncio.to_thread(self._keys.unpack, one)).get(SAVED_AT, 0) for one in archives_in(generation)]
         options = ("--identity", self._folder / KEYS)
         async with self._kvstore("--check", generation / "store", *options, output=PIPE) as checker:
             result = b"".join(await checker.communicate()).decode(errors="replace")
         # A gap is reported only if all files are whole. The follower has raised its alarm, and nobody can repair it.
         if checker.returncode and "[backup_incomplete]" not in result:
             raise kvstore.StartupError(result, code="backup_damaged")
+        if not times or int(times[0]) < newest_ms:
+            raise kvstore.StartupError(f"the newest archive in {generation} is missing or old", code="backup_damaged")
         log.info("the backups are checked", result=result)
 
     def expire(self, current: Path) -> None:
@@ -183,9 +201,9 @@ class Backup:
 
     @asynccontextmanager
     async def _kvstore(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
-        variables = {**os.environ, "KVSTORE_URL": self._endpoints}
+        variables = {**os.environ, "KVSTORE_URL": self._endpoints, "KVSTORE_WRITE_KEYS": self._write_key}
         child = await asyncio.create_subprocess_exec(
-            *KVSTORE, "backup", *arguments, env=variables, stdout=output, stderr=output
+            *KVSTORE, "backup", *arguments, env=variables, stdin=PIPE, stdout=output, stderr=output
         )
         try:
             yield child

@@ -17,6 +17,7 @@ import time
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -24,6 +25,7 @@ import kvstore
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
+    SAVED_AT,
     Generation,
     Keys,
     archives_in,
@@ -60,12 +62,14 @@ _TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|
 @click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the file {KEYS}.")
 @click.option("--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A moment, such as 2030-01-31T13:00:00Z.")
 @click.option("--revision", type=int, help="If a backup is damaged, the revision that the error names.")
+@click.option("--allow-unauthenticated", is_flag=True, help="Verify no signatures, for backups of 2.0.0 or earlier.")
+@click.option("--allow-older-files", is_flag=True, help="Go on if the newest settings, secrets and erasures are lost.")
 @click.option("--trial", is_flag=True, help="Make a copy without emails, webhooks, payments and backups.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 def main(
     source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool, directory: Path,
-    store_port: int,
+    store_port: int, allow_unauthenticated: bool, allow_older_files: bool,
 ) -> None:  # fmt: skip
     """Restore a shop: its newest state, or that of a moment."""
     if directory != ON_SERVER:  # only `server.py` names it, and has stopped the units
@@ -95,6 +99,7 @@ def main(
             shutil.rmtree(draft)
         try:
             files = {str(TOKEN): secrets.token_hex(16).encode(), **_files(keys, archives, folder)}
+            saved_ms = int(files.pop(SAVED_AT, 0))
             for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
                 make_private_directory((draft / name).parent)
                 replace_file(draft / name, content)
@@ -109,7 +114,13 @@ def main(
                 _make_trial(draft, settings)
             elif source != folder / (settings.get("BACKUP_DIRECTORY") or local_backups(folder)):
                 set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
-            moment = _restore_store(state, draft, store_port)
+            restored = _restore_store(state + ["--allow-unauthenticated"] * allow_unauthenticated, draft, store_port)
+            if saved_ms < int(restored.get("label") or 0) and not allow_older_files:
+                raise kvstore.StartupError(
+                    f"{archives[0]} is not the newest archive that the shop has saved. Get that one from a copy, or add"
+                    " --allow-older-files: replaced secrets and erased customers may then come back",
+                    code="backup_damaged",
+                )
             if folder.exists():
                 folder.rename(f"{folder}.before-restore-{time.strftime('%Y%m%d-%H%M%S')}")
             draft.rename(folder)
@@ -117,7 +128,10 @@ def main(
         finally:
             shutil.rmtree(draft, ignore_errors=True)
     then = "It is a trial: `make shop` starts it" if trial else f"When it starts, its backups go on in {source}"
-    click.echo(f"{directory} has your shop as it was at {moment}. {then}.")
+    click.echo(f"{directory} has your shop as it was at {restored['time']}. {then}.")
+    saved = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
+    click.echo(f"These backups end at {restored['backup_end']}, and their files were saved at {saved}.")
+    click.echo("Check these dates: somebody who can write to the backups can put an older copy back.")
 
 
 def _skip_if_replaced(generation: Path, damage: Exception) -> None:
@@ -201,8 +215,8 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
     return files
 
 
-def _restore_store(state: list[str], folder: Path, port: int) -> str:
-    """Make the node's directory. Return the time of its state. Raises `click.ClickException`."""
+def _restore_store(state: list[str], folder: Path, port: int) -> dict[str, Any]:
+    """Make the node's directory. Return the output of `kvstore restore`. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_ABOVE}"
     done = subprocess.run(  # noqa: S603  # our own command
         [*KVSTORE, "restore", *state, "--identity", folder / KEYS, "--data-dir", folder / "data/n1", "--name", "n1",
@@ -211,7 +225,7 @@ def _restore_store(state: list[str], folder: Path, port: int) -> str:
     )  # fmt: skip
     if done.returncode:
         raise click.ClickException("the restore has failed, and nothing was changed")
-    return str(json.loads(done.stdout).get("time", "the time of that base"))
+    return dict(json.loads(done.stdout))
 
 
 if __name__ == "__main__":

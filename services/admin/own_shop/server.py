@@ -120,7 +120,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     asyncio.run(_back_up("The shop is open meanwhile"))
 
 
-@main.command(params=[one for one in restoring.main.params if one.name in ("source", "keys_file", "at", "revision")])
+@main.command(params=[one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port")])
 @_my_shop
 @click.pass_context
 def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:

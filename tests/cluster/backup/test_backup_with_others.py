@@ -51,7 +51,7 @@ async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-            assert DirectoryReader(backups, None).check()
+            assert DirectoryReader(backups, None, ()).check()
             assert not (await kv.status()).alarms
             await kv.backup(file)
         cluster.knowing.add("n1")

@@ -54,8 +54,10 @@ def test_a_backup_goes_through_a_pipe(endpoints: str, tmp_path: Path, is_encrypt
     identity = pyrage.x25519.Identity.generate()
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(str(identity))
-    recipient = f"--recipient {identity.to_public()}" if is_encrypted else ""
-    line = f"kvstore backup - {recipient} --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d --identity key"
+    write, read = (
+        ("--write-key $(kvstore backup --print-write-key key)", "--identity key") if is_encrypted else ("", "")
+    )
+    line = f"kvstore backup - {write} --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d {read}"
     ended = shell(line, endpoints, tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert sorted(os.listdir(tmp_path)) == ["d", "key"]

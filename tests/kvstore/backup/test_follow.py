@@ -19,6 +19,7 @@ import kvstore
 from kvstore import Client, Put, Refused
 from kvstore.backup import directory as backup_directory
 from kvstore.backup import follow as backup_follower
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Replay, show_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
@@ -50,13 +51,13 @@ class Site:
         self._numbers = itertools.count()
 
     @contextmanager
-    def following(self, *recipients: str, keep_s: float = 3600, base_every_s: float = 3600) -> Iterator[Follower]:
-        with closing(DirectoryWriter(str(self.backups), recipients)) as writer:
+    def following(self, *keys: str, keep_s: float = 3600, base_every_s: float = 3600) -> Iterator[Follower]:
+        with closing(DirectoryWriter(str(self.backups), [*map(WriteKey.parse, keys)])) as writer:
             yield Follower(self.kv, writer, Mock(), keep_s=keep_s, base_every_s=base_every_s)
 
-    async def catch_up(self, *recipients: str, new_base: bool = False, keep_s: float = 3600) -> None:
+    async def catch_up(self, *keys: str, new_base: bool = False, keep_s: float = 3600) -> None:
         """Start a follower, and end it when it has a base and all changes."""
-        with self.following(*recipients, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
+        with self.following(*keys, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
 
             async def has_all() -> bool:
                 return await follower.poll() and follower._making is None
@@ -64,7 +65,7 @@ class Site:
             await until(has_all, PATIENCE_S, "the follower has caught up", 0)
 
     def reader(self) -> DirectoryReader:
-        return DirectoryReader(str(self.backups), None)
+        return DirectoryReader(str(self.backups), None, ())
 
     def restore(self, **moment: Any) -> tuple[offline.Restored, Replay]:
         replay = self.reader().replay(**moment)

@@ -10,6 +10,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 from unittest.mock import AsyncMock
@@ -19,6 +20,7 @@ import pytest
 
 import kvstore
 from kvstore.backup import take as client_backup
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
@@ -28,11 +30,13 @@ from kvstore.state.storage.storage import StorageFailed
 from kvstore.system.env import SystemFiles
 
 
-async def one_made(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
+async def one_made(
+    _client: object, file: BinaryIO, *_: object, keys: Sequence[WriteKey] = (), **__: object
+) -> BackupResult:
     writer = BackupWriter(file)
     writer.header(Header(FORMAT, "c", 1, 1, ""))
     writer.leases(())
-    end = writer.end()
+    end = writer.end(keys)
     return BackupResult(1, end.records, end.leases, writer.size_bytes, end.digest)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore import Client
 from kvstore.backup import take as client_backup
+from kvstore.backup.encryption import Identity
 from kvstore.cli.main import run
 from tests.kvstore.cli.test_backup import one_made
 
@@ -16,11 +17,12 @@ pyrage = pytest.importorskip("pyrage")  # a client alone works without it
 
 
 def key(path: Path) -> str:
-    """Write a new private key as `age-keygen` does, and return the public one."""
+    """Write a new private key as `age-keygen` does, and return its write key."""
     made = pyrage.x25519.Identity.generate()
     path.write_text(f"# created: today\n{made}\n")
     path.chmod(0o600)
-    return str(made.to_public())
+    (derived,) = Identity(str(path)).write_keys
+    return f"{derived.recipient}:{derived.secret}"
 
 
 def test_only_the_private_key_opens_an_encrypted_backup(
@@ -32,7 +34,7 @@ def test_only_the_private_key_opens_an_encrypted_backup(
     mine, spare = key(tmp_path / "mine"), key(tmp_path / "spare")
     key(tmp_path / "other")
     assert run(["backup", "clear"]) == 0
-    assert run(["backup", "file", "--recipient", mine, "--recipient", spare]) == 0
+    assert run(["backup", "file", "--write-key", mine, "--write-key", spare]) == 0
     assert Path("file").read_bytes().startswith(b"age-encryption.org/v1")
     assert Path("clear").read_bytes()[:40] not in Path("file").read_bytes()
     for identity, code, message in (
@@ -45,7 +47,6 @@ def test_only_the_private_key_opens_an_encrypted_backup(
         assert message in capsys.readouterr().err
     for name in ("mine", "spare"):
         assert run(["restore", "file", "--data-dir", name + ".data", "--identity", name]) == 0
-    assert run(["restore", "clear", "--data-dir", "clear.data", "--identity", "mine"]) == 0
 
     damaged = bytearray(Path("file").read_bytes())
     damaged[-1] ^= 1
@@ -55,7 +56,19 @@ def test_only_the_private_key_opens_an_encrypted_backup(
     assert "backup_damaged" in capsys.readouterr().err
 
 
-def test_a_wrong_recipient_leaves_no_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["backup", str(tmp_path / "file"), "--recipient", "ada@example.com"]) == 5
-    assert "is not a public key of age" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("option", "value", "code", "message"),
+    [
+        ("--write-key", f"age1x:{'5' * 64}", 5, "valid public key of age"),
+        ("--write-key", f"age1x:{'5' * 63}", 5, "is malformed"),
+        ("--recipient", "age1x", 2, "--print-write-key"),
+    ],
+)
+def test_a_wrong_key_leaves_no_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str, value: str, code: int, message: str
+) -> None:
+    assert run(["backup", str(tmp_path / "file"), option, value]) == code
+    error = capsys.readouterr().err
+    assert message in error
+    assert "555" not in error
     assert list(tmp_path.iterdir()) == []

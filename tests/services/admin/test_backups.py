@@ -19,6 +19,7 @@ from click.testing import CliRunner
 
 import kvstore
 from kvstore.backup.directory import Base, DirectoryWriter
+from kvstore.backup.encryption import Identity
 from services.admin.own_shop import backup, restore, server
 from services.admin.own_shop.__main__ import _processes, load_settings, main
 from services.admin.own_shop.archive import (
@@ -165,7 +166,8 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
         await machine.saved()
         await store.put("order", "the last")
         await machine.saved()
-    with closing(DirectoryWriter(str(machine.generation / "store"), [machine.keys.recipient])) as writer:
+    write_keys = Identity(str(machine.folder / KEYS)).write_keys[:1]
+    with closing(DirectoryWriter(str(machine.generation / "store"), write_keys)) as writer:
         writer.begin_chain((99, 0), now_ms(), 0)  # the machine dies before this chain has a base
         writer.commit()
     restore_anew()

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import kvstore
 from kvstore import Put
+from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import show_time
 from kvstore.backup.directory import DirectoryReader, Span
 from kvstore.protocol.model import RESTORED_AHEAD
@@ -65,7 +66,7 @@ class Restores(Feature):
         self._rights = rights
         self._directory, self._identity = str(site.path / "followed"), site.path / "age.key"
         key = pyrage.x25519.Identity.generate()
-        self._recipient = str(key.to_public())
+        self._write_key = WriteKey.derive(str(key.to_public()), str(key))
         self._identity.touch(0o600)
         self._identity.write_text(f"{key}\n")
         self._observers: list[Observer] = []  # one for each era
@@ -117,11 +118,11 @@ class Restores(Feature):
         if self.follower.process is not None:
             self.follower.signal(signal.SIGCONT)
             return
-        options = ("--recipient", self._recipient, "--base-every", "30s")
+        options = ("--write-key", f"{self._write_key.recipient}:{self._write_key.secret}", "--base-every", "30s")
         self.follower.launch("backup", "--follow", self._directory, *options, key=f"backup:{SECRET}@")
 
     def _spans(self) -> list[Span]:
-        return DirectoryReader(self._directory, None).spans if Path(self._directory, "MANIFEST").exists() else []
+        return DirectoryReader(self._directory, None, ()).spans if Path(self._directory, "MANIFEST").exists() else []
 
     async def caught_up(self) -> list[Span]:
         """Wait until follower and observer have all that happened before this call. Return the chains."""

@@ -1,0 +1,234 @@
+"""Somebody who can write to encrypted backups, and knows their public key, cannot change what a restore yields."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore.backup import directory, take
+from kvstore.backup.authentication import WriteKey
+from kvstore.backup.changes import Step
+from kvstore.backup.directory import DirectoryReader, DirectoryWriter
+from kvstore.backup.encryption import encrypter
+from kvstore.cli.main import run
+from tests.kvstore.backup.test_follow import Site, quick_followers, site
+from tests.kvstore.cli.test_encrypted_backups import key
+from tests.support.forgery import Forger
+from tests.support.patience import PATIENCE_S
+
+__all__ = ["quick_followers", "site"]
+
+
+class Owner:
+    """Has a private key, and runs commands with it."""
+
+    def __init__(self, site: Site, capsys: pytest.CaptureFixture[str], name: str = "key") -> None:
+        self._site, self._capsys, self.identity = site, capsys, site.path / name
+        self.key = key(self.identity)
+        self.encrypt = encrypter([WriteKey.parse(self.key)])  # anybody can
+
+    def run(self, *arguments: str | Path, code: int = 0) -> str:
+        found, output = run([*map(str, arguments)]), "".join(self._capsys.readouterr())
+        assert found == code, output
+        return output
+
+    def check(self, path: Path, *options: str, code: int = 0) -> str:
+        return self.run("backup", "--check", path, "--identity", self.identity, *options, code=code)
+
+    def restore(self, path: Path, *options: str, code: int = 0) -> str:
+        target = self._site.path / "restored"
+        output = self.run("restore", path, "--identity", self.identity, "--data-dir", target, *options, code=code)
+        assert (target / "META").exists() == (not code)
+        shutil.rmtree(target, ignore_errors=True)
+        return output
+
+    def refuses(self, path: Path, error: str = "backup_unauthenticated") -> None:
+        assert error in self.check(path, code=1)
+        assert error in self.restore(path, code=1)
+
+
+@pytest.fixture
+def owner(site: Site, capsys: pytest.CaptureFixture[str]) -> Owner:
+    return Owner(site, capsys)
+
+
+async def write_file(site: Site, name: str, *keys: str) -> Path:
+    path = site.path / name
+    await take.back_up_to(site.kv, path, overwrite=True, progress=lambda *_: None, keys=[*map(WriteKey.parse, keys)])
+    return path
+
+
+async def test_a_forged_directory_is_refused(site: Site, owner: Owner) -> None:
+    for number in range(4):
+        await site.kv.put(b"first", b"%d" % number)
+        await site.catch_up(owner.key)
+    async with kvstore.open_embedded(site.path / "other store", timeout_s=PATIENCE_S) as kv:
+        other = Site(kv, site.path / "other")
+        for _ in range(4):
+            await kv.put(b"large", bytes(10))
+            await other.catch_up(owner.key)
+    shutil.copytree(site.backups, original := site.path / "original")
+    forger = Forger(site.backups)
+    steps, plain = forger.steps, forger.step(3)
+    signature = steps[1].partition(b"\n")[0] + b"\n"
+    forgeries = (
+        [steps[0], plain, *steps[2:]],
+        [steps[0], signature + plain, *steps[2:]],
+        [steps[0], b"\n" + owner.encrypt(plain), *steps[2:]],
+        [steps[0], signature + owner.encrypt(plain), *steps[2:]],
+        [steps[0], *steps],
+        [steps[0], steps[2], steps[1], steps[3]],
+        [steps[0], *steps[2:]],
+        steps[:1],
+        Forger(other.backups).steps,
+    )
+    assert "It is authentic" in owner.check(site.backups)
+    assert "at revision 3" in owner.restore(site.backups, "--revision", "3")
+    for forged in forgeries:
+        shutil.copytree(original, site.backups, dirs_exist_ok=True)
+        forger.write_steps(forged)
+        owner.refuses(site.backups, "backup_damaged")
+        owner.restore(site.backups, "--revision", "3", code=1)  # this does not need the end of the chain
+        owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
+        forger.write_manifest()
+        owner.refuses(site.backups)
+
+    shutil.copytree(original, site.backups, dirs_exist_ok=True)
+    forger = Forger(site.backups)
+    forger.signatures = b""
+    forger.append_admin()
+    owner.refuses(site.backups)
+    owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
+
+
+async def test_a_base_that_is_swapped_after_its_hash_was_checked_is_refused(
+    site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    older = await write_file(site, "older", owner.key)
+    await site.kv.put(b"first", b"2")
+    await site.catch_up(owner.key)
+    shutil.copy(older, max(site.backups.glob("*.base")))
+    monkeypatch.setattr(DirectoryReader, "_check_hash", lambda *_: None)
+    owner.refuses(site.backups, "was replaced")
+
+
+async def test_an_unsigned_file_needs_an_explicit_option(site: Site, owner: Owner) -> None:
+    plain, encrypted = await write_file(site, "plain"), site.path / "encrypted"
+    encrypted.write_bytes(owner.encrypt(plain.read_bytes()))  # as 2.0.0 wrote it
+    other_secret = await write_file(site, "other secret", owner.key[:-64] + "0" * 64)
+    for path in (plain, encrypted, other_secret):
+        owner.refuses(path)
+        assert "unauthenticated" in owner.check(path, "--allow-unauthenticated")
+        assert "warning: the backup is unauthenticated" in owner.restore(path, "--allow-unauthenticated")
+    assert "It is unauthenticated" in owner.run("backup", "--check", plain)
+    restored = json.loads(owner.restore(await write_file(site, "signed", owner.key), "-ojson"))
+    assert restored["authenticated"]
+    assert restored["time"] in owner.restore(site.path / "signed")
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_an_unsigned_directory_is_refused_and_never_signed(site: Site, owner: Owner, is_encrypted: bool) -> None:
+    await site.catch_up()
+    forger = Forger(site.backups)
+    if is_encrypted:  # as 2.0.0 wrote it
+        forger.steps = [*map(owner.encrypt, forger.steps)]
+        forger.manifest.update(format=2, recipients=[WriteKey.parse(owner.key).recipient])
+        del forger.chain["salt"], forger.chain["bases"][0]["digest"], forger.manifest["label"]
+    forger.append_admin()
+    owner.refuses(site.backups)
+    assert "It is unauthenticated" in owner.run("backup", "--check", site.backups)
+
+    await site.catch_up(owner.key)
+    assert "backup_failed" in (await site.kv.status()).alarms
+    assert "1 records" in owner.restore(site.backups)
+    (previous,) = site.backups.glob("previous-*")
+    owner.refuses(previous)
+    assert "2 records" in owner.restore(previous, "--allow-unauthenticated")
+    await site.catch_up(owner.key)
+    assert previous.exists()
+    await site.catch_up(owner.key, keep_s=-3600)
+    assert not previous.exists()
+
+
+async def test_an_interrupted_move_is_completed(site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.catch_up()
+    rename = os.rename
+
+    def fail_at_the_manifest(source: str, target: str, **options: Any) -> None:
+        if target == directory.MANIFEST:
+            raise OSError("the disk has failed")
+        rename(source, target, **options)
+
+    with monkeypatch.context() as failing:
+        failing.setattr(os, "rename", fail_at_the_manifest)
+        with pytest.raises(OSError, match="the disk has failed"):
+            await site.catch_up(owner.key)
+    await site.catch_up(owner.key)
+    (previous,) = site.backups.glob("previous-*")
+    owner.check(previous, "--allow-unauthenticated")
+
+
+async def test_the_backups_of_another_cluster_are_not_set_aside(site: Site, owner: Owner) -> None:
+    await site.catch_up()
+    async with kvstore.open_embedded(site.path / "other", timeout_s=PATIENCE_S) as site.kv:
+        with pytest.raises(kvstore.StartupError, match="wrong_cluster"):
+            await site.catch_up(owner.key)
+    assert site.reader().check()
+
+
+async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
+    site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    planted = owner.encrypt((await write_file(site, "plain")).read_bytes())
+    sync: Callable[[str], None] = take.sync_directory_of
+
+    def plant(path: str) -> None:
+        Path(path).write_bytes(planted)
+        sync(path)
+
+    monkeypatch.setattr(take, "sync_directory_of", plant)
+    await site.catch_up(owner.key)
+    owner.refuses(site.backups, "base is damaged")
+    owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
+
+
+@pytest.mark.parametrize("segment", [1, 2])
+async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, segment: int) -> None:
+    """The first segment is truncated at the start, and the second one is created with the next base."""
+    await site.catch_up(owner.key)
+    (victim := site.path / "victim").write_bytes(content := bytes(10_000))
+    link = site.backups / f"{segment:012d}.log"
+    with closing(DirectoryWriter(str(site.backups), [WriteKey.parse(owner.key)])) as writer:
+        link.unlink(missing_ok=True)
+        link.symlink_to(victim)
+        writer.begin_base()
+        with pytest.raises(OSError, match="symbolic links"):
+            writer.remove_unused() if segment == 1 else writer.append(Step(1, 0, 0, 0, 0, (), (), None))
+    assert victim.read_bytes() == content
+
+
+async def test_a_key_is_replaced_within_one_chain(site: Site, owner: Owner, capsys: pytest.CaptureFixture[str]) -> None:
+    successor = Owner(site, capsys, "next key")
+    assert owner.run("backup", "--print-write-key", owner.identity) == f"{owner.key}\n"
+    await site.catch_up(owner.key)
+    successor.refuses(site.backups)
+    await site.kv.add(b"count", 1)
+    await site.catch_up(owner.key, successor.key)
+    for one in (owner, successor):
+        assert "at revision 2" in one.restore(site.backups)
+    await site.kv.add(b"count", 1)
+    await site.catch_up(successor.key)
+    assert "at revision 3" in successor.restore(site.backups)
+    assert "It is authentic" in owner.run("backup", "--check", site.backups, "--write-key", successor.key)
+    successor.identity.write_text(successor.identity.read_text() + owner.identity.read_text())
+    successor.check(site.backups)
+    assert "at revision 1" in successor.restore(site.backups, "--revision", "1")
+    assert not (await site.kv.status()).alarms

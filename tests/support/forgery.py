@@ -1,0 +1,57 @@
+"""What somebody without a secret can do to the directory of `kvstore backup --follow`."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec import msgpack
+
+from kvstore.backup.changes import Step, TimedCommit
+from kvstore.protocol.model import Commit, Record
+
+
+class Forger:
+    """Rewrites the last segment and the manifest, with correct hashes. The directory must have a single segment."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, (self._segment,) = path, path.glob("*.log")
+        first_line, body = (path / "MANIFEST").read_bytes().splitlines()
+        self.signatures, self.manifest = first_line[64:], json.loads(body)
+        self.chain = self.manifest["chains"][-1]
+        self.steps: list[bytes] = []
+        rest = self._segment.read_bytes()[: self.chain["size_bytes"]]
+        while rest:
+            end = 36 + int.from_bytes(rest[:4], "big")
+            self.steps.append(rest[36:end])
+            rest = rest[end:]
+
+    def step(self, revision: int) -> bytes:
+        """Return a plaintext step that writes the record `admin` at a revision."""
+        time_ms = self.chain["time_ms"]
+        commit = Commit(revision, time_ms, (Record(b"admin", b"Mallory", revision, revision, 1),), ())
+        step = Step(revision, time_ms, time_ms, time_ms, 0, (TimedCommit(time_ms, time_ms, commit),), (), None)
+        return zlib.compress(msgpack.encode(step))
+
+    def write_steps(self, steps: Sequence[bytes]) -> None:
+        link = frames = b""
+        for body in steps:
+            link = hashlib.sha256(link + body).digest()
+            frames += len(body).to_bytes(4, "big") + link + body
+        self._segment.write_bytes(frames)
+        self.chain.update(size_bytes=len(frames), link=base64.b64encode(link).decode())
+
+    def write_manifest(self) -> None:
+        body = json.dumps(self.manifest).encode() + b"\n"
+        (self._path / "MANIFEST").write_bytes(
+            hashlib.sha256(body).hexdigest().encode() + self.signatures + b"\n" + body
+        )
+
+    def append_admin(self) -> None:
+        self.chain["revision"] += 1
+        self.write_steps([*self.steps, self.step(self.chain["revision"])])
+        self.write_manifest()
