@@ -132,6 +132,21 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_between_services.py::test_a_restored_order_service_gets_its_events_again",
         "services/test_between_services.py::test_a_restore_of_users_ends_all_sessions_and_repeats_erasures",
     ),
+    # write access to the backups
+    "forged-backup": (
+        "kvstore/backup/test_authentication.py::test_a_forged_directory_is_refused",
+        "kvstore/backup/test_authentication.py::test_a_base_that_is_swapped_after_its_hash_was_checked_is_refused",
+        "services/admin/test_forged_backups.py::test_an_appended_step_is_refused",
+    ),
+    "unsigned-backup": (
+        "kvstore/backup/test_authentication.py::test_an_unsigned_file_needs_an_explicit_option",
+        "kvstore/backup/test_authentication.py::test_an_unsigned_directory_is_refused_and_never_signed",
+    ),
+    "planted-backup": (
+        "kvstore/backup/test_authentication.py::test_a_base_that_is_planted_while_it_is_written_is_not_signed",
+        "kvstore/backup/test_authentication.py::test_the_follower_writes_through_no_symlink",
+    ),
+    "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
     # a stolen secret
     "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
     "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
