@@ -163,9 +163,9 @@ def backup(
         "--print-write-key": {"print_write_key"},
         "--check": {"check", "identity", "allow_unauthenticated"},
         "--follow": {"follow", "keep", "base_every", "recipients", "labels"},
-        "a single backup": {"force", "recipients"},
+        "one backup": {"force", "recipients"},
     }
-    mode = [*modes][[print_write_key, check, follow, True].index(True)]
+    mode = "--print-write-key" if print_write_key else "--check" if check else "--follow" if follow else "one backup"
     context = click.get_current_context()
     for option in context.command.params:
         if option.name in set().union(*modes.values()) - modes[mode] and (
@@ -472,10 +472,9 @@ def restore(
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
     # An older authentic backup in place of the newest one can be recognized only by its date.
-    document["time"] = document["backup_end"] = show_time(
-        source.time_ms if isinstance(source, Replay) else restored.made_ms
-    )
-    text += f" at {document['time']}"
+    moment = show_time(source.time_ms if isinstance(source, Replay) else restored.made_ms)
+    document |= {"time": moment, "backup_end": moment}
+    text += f" at {moment}"
     if isinstance(source, Replay):
         end = show_time(reader.manifest.chains[-1].time_ms)
         document |= {"backup_end": end, "label": reader.manifest.label, "warnings": source.warnings}

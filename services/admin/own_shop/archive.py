@@ -31,7 +31,7 @@ from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import MASTER_KEY
 
 ERASURES: Final = "data/erased-accounts"
-SAVED_AT: Final = "saved-at"  # this entry of an archive has milliseconds since 1970
+SAVED_AT: Final = "saved-at"  # under this name, `unpack` adds the time: milliseconds since 1970, or 0 for 2.0.0
 MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
 _SAVED: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
 _MANIFEST: Final = "store/MANIFEST"
@@ -66,7 +66,7 @@ class Keys:
         if sum(path.stat().st_size for path in files) > _BYTES_MAX:
             raise kvstore.StartupError(f"the shop's files have over {_BYTES_MAX >> 20} MiB: make the overlay smaller")
         with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
-            archive.writestr(SAVED_AT, str(saved_ms))
+            archive.comment = b"%d" % saved_ms
             for path in files:
                 try:
                     archive.writestr(str(path.relative_to(folder)), path.read_bytes())
@@ -78,7 +78,7 @@ class Keys:
         """Return the files of an archive, by name. Raises OSError and `kvstore.StartupError`."""
         try:
             with ZipFile(io.BytesIO(pyrage.decrypt(path.read_bytes(), [self._of_files]))) as archive:
-                return {name: archive.read(name) for name in archive.namelist()}
+                return {name: archive.read(name) for name in archive.namelist()} | {SAVED_AT: archive.comment or b"0"}
         except pyrage.DecryptError as error:
             why = f"{path} is damaged ({error}): get it from a copy, or move it away to use the files of other days"
             raise kvstore.StartupError(why, code="backup_damaged") from None

@@ -177,7 +177,7 @@ class Backup:
     async def check(self, generation: Path) -> None:
         """Decrypt and read a whole generation. Raises OSError and `kvstore.StartupError`."""
         newest_ms = self._saved_ms
-        times = [(await asyncio.to_thread(self._keys.unpack, one)).get(SAVED_AT, 0) for one in archives_in(generation)]
+        times = [(await asyncio.to_thread(self._keys.unpack, one))[SAVED_AT] for one in archives_in(generation)]
         options = ("--identity", self._folder / KEYS)
         async with self._kvstore("--check", generation / "store", *options, output=PIPE) as checker:
             result = b"".join(await checker.communicate()).decode(errors="replace")

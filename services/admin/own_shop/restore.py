@@ -15,7 +15,7 @@ import shutil
 import subprocess
 import time
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -99,7 +99,7 @@ def main(
             shutil.rmtree(draft)
         try:
             files = {str(TOKEN): secrets.token_hex(16).encode(), **_files(keys, archives, folder)}
-            saved_ms = int(files.pop(SAVED_AT, 0))
+            saved_ms = int(files.pop(SAVED_AT))
             for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
                 make_private_directory((draft / name).parent)
                 replace_file(draft / name, content)
@@ -115,7 +115,7 @@ def main(
             elif source != folder / (settings.get("BACKUP_DIRECTORY") or local_backups(folder)):
                 set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
             restored = _restore_store(state + ["--allow-unauthenticated"] * allow_unauthenticated, draft, store_port)
-            if saved_ms < int(restored.get("label") or 0) and not allow_older_files:
+            if saved_ms < _expected_files_ms(restored) and not allow_older_files:
                 raise kvstore.StartupError(
                     f"{archives[0]} is not the newest archive that the shop has saved. Get that one from a copy, or add"
                     " --allow-older-files: replaced secrets and erased customers may then come back",
@@ -132,6 +132,15 @@ def main(
     saved = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
     click.echo(f"These backups end at {restored['backup_end']}, and their files were saved at {saved}.")
     click.echo("Check these dates: somebody who can write to the backups can put an older copy back.")
+
+
+def _expected_files_ms(restored: dict[str, Any]) -> float:
+    """Return the earliest time at which the files for a restored store may have been saved."""
+    if label := restored.get("label"):
+        return int(label)
+    # A single base has no label, but the files are saved every day. The archives of 2.0.0 have no time.
+    end = datetime.fromisoformat(restored["backup_end"])
+    return (end - timedelta(days=1)).timestamp() * 1000 if restored["authenticated"] else 0
 
 
 def _skip_if_replaced(generation: Path, damage: Exception) -> None:

@@ -10,7 +10,8 @@ import pytest
 import kvstore
 from services.admin.own_shop import backup
 from services.admin.own_shop.archive import ERASURES, archives_in
-from services.admin.own_shop.folder import set_aside
+from services.admin.own_shop.folder import SETTINGS, set_aside
+from services.shared.store.ids import now_ms
 from tests.services.admin.test_backups import Machine, machine
 from tests.support.forgery import Forger
 
@@ -39,6 +40,9 @@ async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     assert "is not the newest archive" in machine.restore(code=1)
     with pytest.raises(kvstore.StartupError, match="missing or old"):
         await machine.backup.check(machine.generation)
+    planted.write_bytes(machine.keys.pack(machine.folder, [machine.folder / SETTINGS], now_ms() - 2 * 86_400_000))
+    base = str(max(machine.generation.glob("store/*.base")))
+    assert "is not the newest archive" in machine.restore("--from", base, code=1)
     assert "their files were saved at 2" in machine.restore("--allow-older-files")
 
     planted.write_bytes(pyrage.encrypt(b"", [pyrage.x25519.Recipient.from_str(machine.keys.recipient)]))
