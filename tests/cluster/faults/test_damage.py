@@ -18,16 +18,17 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
 SMALL_LOG = "tests.cluster.programs.small_limits"
-KEY, VALUE = b"record 2 x", b"the value whose bit flips"  # among the others, in a block that no start reads
+KEY, VALUE = b"record 0 5", b"the value whose bit flips"  # among the others, in a block that no start reads
 REFUSED_TO_START = 5
 
 
 async def fill(cluster: Cluster) -> None:
     """Write `KEY`, and so much after it that the log no longer contains it."""
     async with cluster.client() as client:
-        await client.put(KEY, VALUE)
         for batch in range(4):
-            await asyncio.gather(*(client.put(b"record %d %d" % (batch, one), bytes(1000)) for one in range(160)))
+            keys = [b"record %d %d" % (batch, number) for number in range(160)]
+            await client.txn(success=[kvstore.Put(key, VALUE if key == KEY else bytes(1000)) for key in keys])
+        await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
     await cluster.converged()
 
 
