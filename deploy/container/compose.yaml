@@ -240,7 +240,7 @@ services:
       python -m services.pages --users-url http://users:8001 --orders-url http://orders:8002 --host 0.0.0.0 --insecure
       --public-url https://localhost:8443 --trusted-proxy 172.30.74.2 --metrics-port 8007
     healthcheck:
-      test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz"]
+      test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz?exclude=orders"]
       interval: 10s
 
   proxy:

@@ -52,8 +52,9 @@ from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import renewed_secret
-from services.shared.serving.app import METRICS, plain_app
+from services.shared.serving.app import HEALTH, METRICS, plain_app
 from services.shared.serving.background import beside
+from services.shared.serving.monitor import Monitor
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog
@@ -136,7 +137,7 @@ def create_app(
     site: Site,
     open_extension: OpenExtension | None = None,
 ) -> web.Application:
-    """Make the application. Only an extension uses `store`, so the pages start and are ready without a store."""
+    """Make the application. Only an extension uses `store`, so the pages start without a store."""
     pages = [page for part in _PARTS for page in part.PAGES]
     extension = open_extension(store, site) if open_extension is not None else None
     if extension is not None:
@@ -144,6 +145,7 @@ def create_app(
         pages += extension.pages
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
     backends = Backends(site, app[METRICS].registry)
+    app[HEALTH].orders = Monitor(backends.orders.check_readiness)
     app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))
 
     async def running(_: web.Application) -> AsyncIterator[None]:

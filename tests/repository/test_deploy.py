@@ -303,6 +303,14 @@ def test_the_store_alone_has_a_backup_and_a_console_and_nothing_of_the_shop() ->
     assert "orders" not in json.dumps(built)
 
 
+def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
+    deployment = next(yaml.safe_load_all((DEPLOY / "kubernetes/pages/pages.yaml").read_text()))
+    (pages,) = deployment["spec"]["template"]["spec"]["containers"]
+    assert pages["livenessProbe"]["httpGet"]["path"] == "/livez"
+    assert pages["readinessProbe"]["httpGet"]["path"] == "/readyz?exclude=orders"
+    assert yaml.safe_load(COMPOSE.read_text())["services"]["pages"]["healthcheck"]["test"][-1].endswith("exclude=orders")
+
+
 def test_the_gateways_have_tls_an_access_key_and_probes_that_fit_their_ports() -> None:
     deployment, _ = yaml.safe_load_all((DEPLOY / "kubernetes/redis/active/redis.yaml").read_text())
     (container,) = deployment["spec"]["template"]["spec"]["containers"]

@@ -28,8 +28,9 @@ spec:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
+          # All pods share one Service `orders`. If it is down, they stay to say so, and to serve the accounts.
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: "/readyz?exclude=orders", port: http}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:

@@ -21,7 +21,8 @@ from msgspec import Struct
 
 from services.shared.api.paging import Page
 from services.shared.http.in_flight import IN_FLIGHT_MAX
-from services.shared.problems import FieldError, ProblemBody
+from services.shared.problems import FieldError, Problem, ProblemBody
+from services.shared.serving.app import OUTAGE_TOLERATED_S
 
 T = TypeVar("T")
 ServiceName = Literal["users", "orders"]
@@ -96,6 +97,15 @@ class Backend:
     def unavailable(self) -> Refusal:
         """Return the refusal that says that this service is unavailable."""
         return Refusal(f"{self.name}_unavailable", 503, is_transient=True)
+
+    async def check_readiness(self) -> Problem | None:
+        """Return why the service is not ready, or None. Its own check already tolerates an election."""
+        url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_TOLERATED_S)
+        try:
+            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # no trace
+                return None
+        except (aiohttp.ClientError, TimeoutError) as error:
+            return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'it does not respond'}")
 
     @contextmanager
     def calling(self, visit: object) -> Iterator[None]:

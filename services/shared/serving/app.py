@@ -24,6 +24,7 @@ import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -49,6 +50,7 @@ from services.shared.http.responses import (
     problem_response,
 )
 from services.shared.problems import PROBLEMS, Problem, ProblemType
+from services.shared.serving.monitor import Monitor
 from services.shared.store.refusals import full_store, problem_of
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog
@@ -59,6 +61,9 @@ READY_TIMEOUT_S: Final = 1.0  # if the store needs longer than this, the service
 READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
 # Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
 READY_AGE_S: Final = 0.5
+# An election affects all processes at once, so load balancers are told only of longer outages. A change of leader takes
+# up to 5 s, the last check before it is up to 1 s older, and the client needs a moment to find the new leader.
+OUTAGE_TOLERATED_S: Final = 8.0
 
 _NOT_MIGRATED: Final = "The service waits for its store, or is migrating its records. Nothing has changed; try again"
 _SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
@@ -70,6 +75,7 @@ log = structlog.get_logger("services")
 _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body_too_large"}
 
 METRICS: Final = web.AppKey("metrics", Metrics)
+HEALTH: Final[web.AppKey[Health]] = web.AppKey("health")
 NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
 
 # The defaults of aiohttp: 128 headers of 8 KiB. If an application allows larger ones, it gets fewer.
@@ -84,7 +90,9 @@ def plain_app(
     ready, or None. `header_bytes_max` is the size of one header. The caller closes the store and the log."""
     app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
     app[PROXIES], app[NEEDED_STORE] = Proxies(), store
-    app.add_routes([web.get("/readyz", Health(store, app[STATE]).respond_to_stranger)])
+    health = app[HEALTH] = Health(store, app[STATE])
+    app.add_routes([web.get("/readyz", health.respond_to_stranger)])
+    app.on_shutdown.append(health.stop)
     return app
 
 
@@ -213,7 +221,9 @@ class Health:
 
     A full store concerns all processes at once, and most requests still succeed. If a load balancer then had no process
     left, nobody could even read. So it should ask for `/readyz?exclude=writes`, which is 200 while the process can
-    read."""
+    read, and during an election.
+
+    The pages set `orders`, because they cannot sell without the order service. `?exclude=orders` skips that check."""
 
     def __init__(
         self, store: kvstore.Client | None, state: State, why_not_working: Callable[[], str] = lambda: ""
@@ -222,7 +232,13 @@ class Health:
         self._state = state
         self._why_not_working = why_not_working
         self._asking = asyncio.Lock()
-        self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last response, and when it was asked for
+        self._known: tuple[float, Problem | None] = float("-inf"), None  # when the store last responded, and how
+        self._reads = Monitor(partial(self._problem, needs_writes=False), OUTAGE_TOLERATED_S)
+        self.orders: Monitor | None = None
+
+    async def stop(self, app: web.Application) -> None:
+        for monitor in filter(None, (self._reads, self.orders)):
+            await monitor.stop(app)
 
     async def respond_to_operator(self, request: web.Request) -> web.Response:
         """Respond with 200, or 503 with the reason."""
@@ -232,17 +248,23 @@ class Health:
         return json_response(b'{"status":"ok"}')
 
     async def respond_to_stranger(self, request: web.Request) -> web.Response:
-        """Respond with 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
-        needs_writes = _needs_writes(request)
-        async with self._asking:  # requests at the same moment share one response
-            asked_at_s, problem = self._known.get(needs_writes, (float("-inf"), None))
-            if time.monotonic() - asked_at_s >= READY_AGE_S:
-                problem = await self._problem(needs_writes)
-                self._known[needs_writes] = time.monotonic(), problem
-        problem = self._stopping() or problem
+        """Respond with 200, or 503 without a reason."""
+        problem = self._stopping() or await self._shared_problem(request) or self._stopping()
         if problem is not None:
             raise Problem(problem.code, "Send requests to another process", headers=problem.headers)
         return json_response(b'{"status":"ok"}')
+
+    async def _shared_problem(self, request: web.Request) -> Problem | None:
+        """Return the result of a recent check, so that more requests cause no more work."""
+        if self.orders is not None and request.query.get("exclude") != "orders":
+            return await self.orders.problem()
+        if not _needs_writes(request):
+            return await self._reads.problem()
+        async with self._asking:
+            if time.monotonic() - self._known[0] >= READY_AGE_S:
+                problem = await self._problem(needs_writes=True)
+                self._known = time.monotonic(), problem
+            return self._known[1]
 
     def _stopping(self) -> Problem | None:
         return Problem("shutting_down", "The process has got a signal to stop") if self._state.stopping else None

@@ -13,9 +13,11 @@ import pytest
 import kvstore
 from services.pages.visitor import backend, visit
 from services.shared.auth.tokens import Role
+from services.shared.serving import monitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S, until
+from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
 NO_ACCOUNTS, NO_ORDERS = "Accounts are not available", "Products, carts and orders are not available"
@@ -151,3 +153,84 @@ async def test_the_pages_need_no_cluster(pages: Pages) -> None:
         await pages.serve(store=dead)
         guest = await pages.guest()
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
+
+
+# --- the check of a load balancer -------------------------------------------------------------------------------------
+
+CHECK = "/readyz?exclude=writes"
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Let the background checks run without a pause, by a clock that the test sets."""
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(monitor, "CHECK_EVERY_S", 0.002)
+    monkeypatch.setattr(monitor, "monotonic", lambda: clock.now_s)
+    return clock
+
+
+async def check_becomes(balancer: Visitor, status: int) -> None:
+    async def has_status() -> bool:
+        return (await balancer.open(CHECK)).status == status
+
+    await eventually(has_status, PATIENCE_S, f"the check returns {status}")
+
+
+@pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
+async def test_the_pages_are_not_ready_without_orders(
+    pages: Pages, cable: Cable, failure: str, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    balancer = await pages.guest()
+    monkeypatch.setattr(backend, "OUTAGE_TOLERATED_S", 0.5)
+    await check_becomes(balancer, 200)
+    cable.set(failure)
+    await check_becomes(balancer, 503)
+    assert "127.0.0.1" not in balancer.text()
+    paths = ("/readyz", "/readyz?exclude=orders", "/livez")
+    assert [(await balancer.open(path)).status for path in paths] == [503, 200, 200]
+    cable.set("works")
+    await check_becomes(balancer, 200)
+
+
+@pytest.mark.parametrize("service", ["users"])
+async def test_the_pages_are_ready_without_users(pages: Pages, cable: Cable) -> None:
+    cable.set("dead")
+    assert (await (await pages.guest()).open(CHECK)).status == 200
+
+
+async def test_an_election_takes_no_machine_out_but_a_longer_outage_does(
+    pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    balancer, services, failures = await pages.guest(), (pages.paid.shop.users, pages.paid.shop.orders), []
+
+    async def statuses() -> set[int]:
+        return {(await balancer.open(CHECK)).status, *[(await one.get(CHECK)).status for one in services]}
+
+    async def no_leader(store: kvstore.Client, **_: object) -> None:
+        failures.append(store)
+        raise kvstore.Unavailable("no leader", code="no_leader")
+
+    async def all_are_out() -> bool:
+        return await statuses() == {503}
+
+    assert await statuses() == {200}
+    with monkeypatch.context() as outage:
+        outage.setattr(kvstore.Client, "status", no_leader)
+        await until(lambda: len(failures) >= 20)
+        clock.now_s = 6.0
+        await until(lambda: len(failures) >= 60)
+        assert await statuses() == {200}
+        clock.now_s = 10.0
+        await eventually(all_are_out, PATIENCE_S, "all checks return 503")
+    await check_becomes(balancer, 200)
+
+
+@pytest.mark.parametrize("service", ["orders"])
+async def test_probes_neither_reach_the_order_service_nor_wait_for_it(
+    pages: Pages, cable: Cable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "CHECK_EVERY_S", PATIENCE_S)
+    strangers = [await pages.guest() for _ in range(10)]
+    await strangers[0].open(CHECK)
+    cable.set("hangs")
+    assert {one.status for one in await asyncio.gather(*(one.open(CHECK) for one in strangers))} == {200}

@@ -125,6 +125,13 @@ async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop:
     assert (await shop.orders.delete(cart, headers=ada.headers)).status == 204
 
 
+async def test_load_balancers_keep_the_services_of_a_full_store(shop: Shop, store: kvstore.Client) -> None:
+    await fill(store)
+    for service in (shop.users, shop.orders):
+        await refused(await service.get("/readyz"))
+        assert (await service.get("/readyz?exclude=writes")).status == 200
+
+
 async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
     """A load balancer asks without the part that concerns writes. Otherwise it had no process left, also for reads."""
     client: TestClient[Any, Any] = TestClient(TestServer(operators_app(store)))

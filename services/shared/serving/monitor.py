@@ -1,0 +1,66 @@
+"""Repeats a health check in the background, so that a probe gets its response from memory.
+
+Anybody may send probes. This way they cause no further work, and do not pile up behind a dependency that hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+from services.shared.problems import Problem
+from services.shared.serving.background import log_failure
+
+CHECK_EVERY_S: Final = 1.0
+_IDLE_S: Final = 600.0  # the checks stop after this time without a probe, because most shops have no load balancer
+
+log = structlog.get_logger("services")
+
+
+class Monitor:
+    """Reports the problem that `check` returns, unless it has passed within the last `grace_s`. `check` must have a
+    timeout. The first probe starts the checks, and waits for a result."""
+
+    _first: asyncio.Task[None]
+
+    def __init__(self, check: Callable[[], Awaitable[Problem | None]], grace_s: float = 0.0) -> None:
+        self._check, self._grace_s = check, grace_s
+        self._problem: Problem | None = None
+        self._passed_at_s = self._probed_at_s = float("-inf")
+        self._repeating: asyncio.Task[None] | None = None
+
+    async def problem(self) -> Problem | None:
+        self._probed_at_s = monotonic()
+        if self._repeating is None or self._repeating.done():
+            # An empty context keeps the checks out of this request's trace.
+            self._first = asyncio.create_task(self._check_once(), context=contextvars.Context())
+            self._repeating = asyncio.create_task(self._repeat(), context=contextvars.Context())
+            self._repeating.add_done_callback(log_failure)
+        await asyncio.shield(self._first)
+        return self._problem
+
+    async def stop(self, _: web.Application) -> None:
+        if self._repeating is not None:
+            self._repeating.cancel()
+            await asyncio.wait([self._repeating])
+
+    async def _repeat(self) -> None:
+        await self._first
+        while monotonic() - self._probed_at_s < _IDLE_S:
+            await asyncio.sleep(CHECK_EVERY_S)
+            await self._check_once()
+
+    async def _check_once(self) -> None:
+        problem = await self._check()
+        if problem is None:
+            self._problem, self._passed_at_s = None, monotonic()
+        elif monotonic() - self._passed_at_s >= self._grace_s:
+            if self._problem is None:
+                log.warning("the process is not ready", reason=problem.detail)
+            self._problem = problem
