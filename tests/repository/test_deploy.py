@@ -308,7 +308,9 @@ def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
     (pages,) = deployment["spec"]["template"]["spec"]["containers"]
     assert pages["livenessProbe"]["httpGet"]["path"] == "/livez"
     assert pages["readinessProbe"]["httpGet"]["path"] == "/readyz?exclude=orders"
-    assert yaml.safe_load(COMPOSE.read_text())["services"]["pages"]["healthcheck"]["test"][-1].endswith("exclude=orders")
+    assert yaml.safe_load(COMPOSE.read_text())["services"]["pages"]["healthcheck"]["test"][-1].endswith(
+        "exclude=orders"
+    )
 
 
 def test_the_gateways_have_tls_an_access_key_and_probes_that_fit_their_ports() -> None:

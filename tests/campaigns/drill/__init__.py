@@ -13,6 +13,7 @@ checks:
 - No name, email, postal address, phone number, password or secret is readable on the wires, on the disks of the nodes,
   in backups, logs, metrics and command lines.
 - An old backup does not bring back a customer who has erased the account since.
+- A shop moves from one machine to three, and its load balancer then avoids exactly the machines that cannot sell.
 
 | file | content |
 |---|---|
@@ -23,5 +24,7 @@ checks:
 | `buyers.py` | customers who buy all the time, and how long they had to wait |
 | `wires.py` | a copy of all that travels between the machines |
 | `traces.py` | looks for personal data and secrets in files |
+| `servers.py` | machines that run the commands of deploy.md and the units of `deploy/systemd` |
+| `move.py` | the move from one machine to three |
 | `drill.py` | the order of events, and the checks |
 """

@@ -146,12 +146,16 @@ class Buyers:
     def customer(self, number: int) -> Customer:
         return Customer(number, self._users, self._orders, self._traces)
 
-    async def begin(self, staff_email: str, staff_password: str) -> None:
-        """Let staff open the shop, and the buyers come."""
+    async def stock(self, staff_email: str, staff_password: str) -> None:
+        """Let staff offer the product."""
         token = await self._enrol({"email": staff_email, "password": staff_password})
         await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
         delivery = {"delta": 1_000_000, "reason": "enough for all"}
         await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
+
+    async def begin(self, staff_email: str, staff_password: str) -> None:
+        """Let staff open the shop, and the buyers come."""
+        await self.stock(staff_email, staff_password)
         await asyncio.gather(*(buyer.arrive() for buyer in self.all))
         self._shopping = [asyncio.create_task(self._shop(buyer)) for buyer in self.all]
         await self.more(BUYERS)

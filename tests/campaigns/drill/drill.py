@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from time import monotonic
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -17,11 +17,13 @@ from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBES
 from tests.campaigns.chaos_shop.campaign import under_way
 from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
+from tests.campaigns.drill.machines import has_namespaces
+from tests.campaigns.drill.move import Move
 from tests.campaigns.drill.shop import STAFF, Deployment
 from tests.campaigns.drill.traces import Traces
 from tests.campaigns.drill.versions import install_newer
 from tests.campaigns.drill.wires import Wires, frames_of, is_tls, streams_of
-from tests.campaigns.runner import Campaign
+from tests.campaigns.runner import Campaign, option
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
@@ -37,7 +39,7 @@ _COUNTED: Final = 30
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The drill is always the same."""
+    part: Annotated[str, option("all, or move: only the move from one machine to three")] = "all"
 
 
 class Drill(Campaign[Options]):
@@ -48,6 +50,14 @@ class Drill(Campaign[Options]):
         self._traces = Traces()
 
     async def play(self) -> None:
+        if self.options.part != "move":
+            await self._run_shop()
+        if has_namespaces():
+            await Move(self.path / "move", self.say).play()
+        else:
+            self.say("no shop is moved to three machines: without namespaces, they would share 127.0.0.1")
+
+    async def _run_shop(self) -> None:
         wires: Wires | None = None
         try:
             wires = Wires(self.path / "wires.pcap")

@@ -13,6 +13,8 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -42,7 +44,7 @@ def is_apart() -> bool:
     """Return whether `run_apart` has started this process. Then connect it to the machines."""
     if _APART not in os.environ:
         return False
-    if _has_namespaces():
+    if has_namespaces():
         subprocess.run(["sh", "-c", _BUILD], check=True)
     return True
 
@@ -70,7 +72,7 @@ def run_apart(arguments: list[str]) -> int:
         return 130
 
 
-def _has_namespaces() -> bool:
+def has_namespaces() -> bool:
     return os.environ[_APART] == _NAMESPACES
 
 
@@ -91,7 +93,7 @@ class Machine:
         self.certs = self.path / "certs"
         self.certs.mkdir(parents=True)
         self.inside: tuple[str, ...] = ()
-        if not _has_namespaces():
+        if not has_namespaces():
             self.address = f"127.0.0.{number + 1}"
             return
         self.address = f"{_NETWORK}.{number}"
@@ -106,6 +108,18 @@ class Machine:
             *([] if reaches is None else [f"ip -n {name} route add {reaches.address} dev eth0"]),
         ):
             subprocess.run(command.split(), check=True)
+
+    @contextmanager
+    def cut_off_from(self, *others: Machine) -> Iterator[None]:
+        """Drop all packets to these machines for a while. Customers still reach this one. Needs namespaces."""
+
+        def route(verb: str) -> None:
+            for other in others:
+                subprocess.run(["ip", "-n", self.name, "route", verb, "blackhole", other.address], check=True)
+
+        route("add")
+        yield
+        route("delete")
 
     def vanish(self) -> None:
         """Cut the machine off, as if it had lost its power: nobody gets a response any more, not even a refusal."""

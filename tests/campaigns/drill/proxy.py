@@ -5,12 +5,13 @@
 Passes each connection on to the same port of one of the hosts, in turn. The proxy sees only encrypted bytes, because
 TLS ends at the hosts. It asks the port HEALTH of each host every second whether it is ready, as docs/operate/deploy.md
 says. If a host is not, the others get its new connections. If a host does not even answer, its open connections end, so
-that clients try again.
+that clients try again. With HEALTH_SCHEME=http, it asks without TLS. Without /HEALTH, all hosts count as ready.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from contextlib import suppress
 
@@ -23,11 +24,11 @@ _EVERY_S = 1.0
 
 
 class Host:
-    def __init__(self, address: str, port: int, health: int) -> None:
+    def __init__(self, address: str, port: int, health: str) -> None:
         self.address = address
         self.port = port
-        self._url = f"https://{address}:{health}/readyz?exclude=writes"
-        self.is_ready = False
+        self._url = f"{os.environ.get('HEALTH_SCHEME', 'https')}://{address}:{health}/readyz?exclude=writes"
+        self.is_ready = not health
         self.connections: set[asyncio.StreamWriter] = set()
 
     async def watch(self, session: aiohttp.ClientSession) -> None:
@@ -74,11 +75,11 @@ async def main(address: str, *routes: str) -> None:
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as group:
         for route in routes:
             ports, _, hosts = route.partition("=")
-            port, health = map(int, ports.split("/"))
-            there = [Host(host, port, health) for host in hosts.split(",")]
-            server = await asyncio.start_server(Route(there).accept, address, port)
+            port, _, health = ports.partition("/")
+            there = [Host(host, int(port), health) for host in hosts.split(",")]
+            server = await asyncio.start_server(Route(there).accept, address, int(port))
             group.create_task(server.serve_forever())
-            for host in there:
+            for host in there if health else ():
                 group.create_task(host.watch(session))
 
 

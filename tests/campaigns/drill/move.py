@@ -1,0 +1,236 @@
+"""A shop moves from one machine to three with the commands of docs/operate/deploy.md. Then its machines fail."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import shutil
+import ssl
+import uuid
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from signal import SIGCONT, SIGSTOP
+from time import monotonic
+from typing import Any, Final
+
+import aiohttp
+import pyrage
+
+from services.admin.own_shop.folder import read_settings
+from services.admin.own_shop.server import environments
+from services.shared.private_files import replace_file
+from services.shared.serving.app import OUTAGE_TOLERATED_S
+from tests.campaigns.drill.buyers import Buyers, Customer
+from tests.campaigns.drill.machines import Machine, Program
+from tests.campaigns.drill.servers import PAGE, Server, blocks_of, shell
+from tests.campaigns.drill.traces import Traces
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+
+PAGES, USERS, ORDERS = PORTS = 8000, 8001, 8002
+_OWNER: Final = "owner@shop.example"
+_BANK: Final = "Lamps Ltd, IBAN DE00"
+_OWN_FILE: Final = "a file of the overlay"
+
+
+class Move:
+    """`play` raises AssertionError if a promise of the page is broken."""
+
+    _session: aiohttp.ClientSession
+
+    def __init__(self, path: Path, say: Callable[[str], None]) -> None:
+        self._say = say
+        self._servers = [Server(number, path) for number in (1, 2, 3)]
+        self._balancer = Machine("balancer", 39, path)
+        self._office = path / "office"
+        self._office.mkdir()
+        self._export = ""  # the line that sets KVSTORE_URL in the office
+        (self._check,) = re.findall(r"let the load balancer request `(.*?)`", PAGE.read_text())
+
+    async def play(self) -> None:
+        hosts = ",".join(server.address for server in self._servers)
+        # Orders follow the check of the pages, as those of a browser do.
+        routes = (f"{USERS}/{USERS}={hosts}", f"{ORDERS}/{PAGES}={hosts}")
+        address = self._balancer.address
+        balancer = Program(
+            self._balancer, "proxy", "tests.campaigns.drill.proxy", address, *routes, HEALTH_SCHEME="http"
+        )
+        async with AsyncExitStack() as stack:
+            stack.callback(balancer.start().kill)
+            for server in self._servers:
+                stack.callback(server.kill_all)
+            self._session = await stack.enter_async_context(aiohttp.ClientSession())
+            urls = f"http://{address}:{USERS}", f"http://{address}:{ORDERS}"
+            buyers = await stack.enter_async_context(Buyers.open(ssl.create_default_context(), *urls, Traces()))
+            await buyers.stock(_OWNER, await self._open_on_one_machine())
+            customer, leaver, *others = buyers.all
+            await asyncio.gather(*(one.arrive() for one in buyers.all))
+            order = await _buy(customer)
+            await leaver.erase()
+            await self._move()
+            await self._check_moved(customer, order, leaver)
+            await self._make_sick(others)
+            await self._lose_first(customer, order)
+            await self._check_books()
+
+    async def _open_on_one_machine(self) -> str:
+        """Run `make shop`, and write the files that `deploy/server.sh` derives from it. Return the owner's password."""
+        first = self._servers[0]
+        folder = first.path / "srv/shop"
+        (folder / "overlay/static").mkdir(parents=True)
+        (folder / "overlay/static/own.css").write_text(_OWN_FILE)
+        (folder / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK}'\n")
+        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={folder}", f"--email={_OWNER}")
+        first.units["kvstore-node"] = shop.start()
+        first.units["nginx"].start()
+
+        async def is_open() -> bool:
+            return shop.has_logged("Your shop runs")
+
+        await until(is_open, PATIENCE_S, "the shop runs on one machine")
+        variables = {path.name: path.read_text().strip() for path in folder.glob("data/secrets/[A-Z]*")}
+        variables |= read_settings(folder / "settings.env")
+        variables |= {"SHOP_URL": "https://shop.example", "SHOP_OVERLAY": "/opt/shop/overlay"}
+        for name, own in environments(variables).items():
+            own["KVSTORE_URL"] = f"kvstore://{(folder / 'data/access' / name).read_text().strip()}@127.0.0.1:7421"
+            lines = [f"{key}={shlex.quote(value)}\n" for key, value in own.items()]
+            (first.path / f"etc/kvstore/{name}.env").write_text("".join(lines))
+        shutil.copytree(folder / "overlay", first.path / "opt/shop/overlay")
+        for drop_ins in (ROOT / "deploy/one-machine").glob("*.d"):
+            shutil.copytree(drop_ins, first.path / "etc/systemd/system" / drop_ins.name)
+        (first.path / "etc/systemd/system/kvstore-backup.service.d/directory.conf").touch()
+        (first.path / "var/lib/shop/users").mkdir(parents=True)
+        return str(re.findall(r"with the password (\S+)", shop.log())[0])
+
+    async def _in_office(self, commands: str) -> str:
+        return await shell(f"{self._export}\n{commands}", self._office)
+
+    async def _move(self) -> None:
+        first, *new = self._servers
+        move_node, replace_keys, of_joiner, join, copy, start = blocks_of("From one machine to three")
+        await self._in_office(*blocks_of("2. Certificates"))
+        await first.run(move_node)
+        self._export = replace_keys.splitlines()[0]
+        (secret,) = re.findall(r"join:(.*?)@", await self._in_office(replace_keys))
+        for number, server in enumerate(new, 2):
+            lines = of_joiner.replace("n2", f"n{number}").replace("10.0.0.2", f"10.0.0.{number}")
+            server.set("node.env", lines.replace("SECRET", secret))
+            await server.run(join)
+        assert "3 of 3" in await self._in_office(copy)
+        await self._is_in(first)
+        for server in new:
+            await server.run(start)
+            server.units["nginx"].start()
+            await self._is_in(server)
+        replace_file(self._office / "age.key", f"{pyrage.x25519.Identity.generate()}\n".encode())
+        write_key = await self._in_office("kvstore backup --print-write-key age.key")
+        new[-1].set("backup.env", f"KVSTORE_WRITE_KEYS={write_key}")
+        await new[-1].run(*blocks_of("Back up"))
+
+    async def _check_moved(self, customer: Customer, order: Any, leaver: Customer) -> None:
+        for server in self._servers:
+            await self._check_order(server, customer, order)
+            async with self._session.get(f"http://{server.address}:{PAGES}/static/own.css") as response:
+                assert await response.text() == _OWN_FILE, f"{server.name} lacks the overlay"
+
+            async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
+                return path.exists() and str(leaver.account.user_id) in path.read_text()
+
+            await until(lists_erasure, PATIENCE_S, f"{server.name} lists the erased account")
+        await customer.account.sign_in()
+        for key in (self._servers[0].path / "srv/shop-old/data/access").glob("[a-z]*"):
+            url = f"kvstore://10.0.0.1:7421?ca=ca/ca.pem&secret_file={key}"
+            said = await self._in_office(f"KVSTORE_URL='{url}' kvstore get ready || true")
+            assert "unauthenticated" in said, f"the old secret of {key.name} is still valid: {said}"
+        self._say("a shop has moved from one machine to three, with its orders, accounts, erasures and overlay")
+
+    async def _check_order(self, server: Server, customer: Customer, order: Any) -> None:
+        """Check that a machine shows the address of an order, for which it needs the old master key."""
+        url = f"http://{server.address}:{ORDERS}/v1/orders/{order['id']}/contact"
+        headers = {"Authorization": f"Bearer {await customer.account.token()}"}
+        async with self._session.get(url, headers=headers) as response:
+            assert customer.home["line1"] in (body := await response.text()), f"{server.name} says {body}"
+
+    async def _make_sick(self, customers: list[Customer]) -> None:
+        """Check that the load balancer's check fails on a machine that cannot sell, and only there."""
+        first, sick, third = self._servers
+        orders = sick.units["kvstore-shop-orders"]
+
+        async def is_avoided(what: str) -> None:
+            began_s = monotonic()
+            await self._check_becomes(503, sick, PAGES)
+            self._say(f"{what}: the check of the pages fails after {monotonic() - began_s:.1f} s")
+            assert [await self._status(server, PAGES) for server in (first, third)] == [200, 200], what
+            await _buy(customers.pop())
+
+        orders.kill()
+        await is_avoided("an order service is dead")
+        orders.start()
+        await self._is_in(sick)
+        orders.signal(SIGSTOP)
+        await is_avoided("an order service hangs")
+        orders.signal(SIGCONT)
+        await self._is_in(sick)
+        with sick.cut_off_from(first, third):
+            await is_avoided("a machine is cut off from the others")
+        await self._is_in(sick)
+
+    async def _lose_first(self, customer: Customer, order: Any) -> None:
+        first, *left = self._servers
+        await self._in_office("kvstore transfer-leader n1 --timeout 60")
+        first.vanish()
+        first.kill_all()
+        # An outage would show in the checks only after the time that they tolerate.
+        until_s = monotonic() + 2 * OUTAGE_TOLERATED_S
+
+        async def stays_in() -> bool:
+            statuses = {(one.name, port): await self._status(one, port) for one in left for port in PORTS}
+            assert set(statuses.values()) == {200}, f"an election has taken a machine out: {statuses}"
+            return monotonic() > until_s
+
+        await until(stays_in, PATIENCE_S, "the election is over", poll_s=0.2)
+        await _buy(customer)
+        for server in left:
+            await self._check_order(server, customer, order)
+        self._say("the first machine is lost while it leads: the other two pass every check, and sell")
+
+    async def _check_books(self) -> None:
+        await self._in_office("python -m services audit")
+        await self._servers[-1].run("systemctl stop kvstore-backup")
+        backups = self._servers[-1].path / "var/lib/kvstore-backup/store"
+        await self._in_office(f"kvstore backup --check {backups} --identity age.key")
+        self._say("the auditor finds nothing in the moved shop, and its new backup is whole")
+
+    async def _status(self, server: Server, port: int) -> int | None:
+        """Return the status of the load balancer's check, or None if the service is not listening."""
+        try:
+            async with self._session.get(f"http://{server.address}:{port}{self._check}") as response:
+                return response.status
+        except aiohttp.ClientConnectionError:
+            return None
+
+    async def _is_in(self, server: Server) -> None:
+        """Wait until the load balancer would use a machine for all three names."""
+        for port in PORTS:
+            await self._check_becomes(200, server, port)
+
+    async def _check_becomes(self, status: int, server: Server, port: int) -> None:
+        async def has_status() -> bool:
+            return await self._status(server, port) == status
+
+        await until(has_status, PATIENCE_S, f"the check of {server.name}:{port} returns {status}", poll_s=0.1)
+
+
+async def _buy(customer: Customer) -> Any:
+    """Order, and wait until a worker has supplied the bank account. Return the order."""
+    order, account = await customer.order(), customer.account
+    await account.do("/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"})
+
+    async def can_pay() -> bool:
+        return bool((await account.ask("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"] == _BANK)
+
+    await until(can_pay, PATIENCE_S, "the customer sees the bank account", poll_s=0.1)
+    return order

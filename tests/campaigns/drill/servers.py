@@ -1,0 +1,126 @@
+"""Machines that run the commands of docs/operate/deploy.md, and the units of deploy/systemd.
+
+A server's files are below its directory, so paths and addresses are rewritten. `systemctl`, `journalctl`, `ssh` and
+`scp` are stand-ins. All programs run as one user, so the owners of files and the hardening of the units are not tested.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fnmatch
+import os
+import re
+import shutil
+import sys
+from itertools import groupby
+from pathlib import Path
+from typing import Final
+
+from services.admin.own_shop.folder import read_settings
+from tests.campaigns.drill.machines import Machine, Program
+from tests.support.environment import work_folder
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S, until
+from tests.support.rig.process import Process
+
+PAGE: Final = ROOT / "docs/operate/deploy.md"
+_UNITS: Final = ROOT / "deploy/systemd"
+# The page's 10.0.0.1 is 10.77.0.31, and so on.
+_DOCUMENTED, _ACTUAL, _FIRST = "10.0.0.", "10.77.0.3", 30
+_SYSTEM_PATH: Final = r"/(?=(etc|opt|srv|var)/)"
+# $ROOT is the directory of the machine on which a command runs, and $SERVERS contains all of them.
+_STAND_INS: Final = """
+chgrp() { :; }
+ssh() { ROOT=$SERVERS/m${1: -1} bash -euc "$2"; }
+scp() { to=${*: -1}; host=${to%%:*}; cp "${@:1:$#-1}" "$SERVERS/m${host: -1}${to#*:}"; }
+export -f chgrp
+"""
+
+
+def blocks_of(title: str) -> list[str]:
+    """Return the blocks of commands in a section of the page."""
+    section = re.split(r"(?m)^##+ ", PAGE.read_text().partition(f"# {title}\n")[2])[0]
+    return re.findall(r"(?ms)^```\n(.*?)^```$", section)
+
+
+async def shell(commands: str, root: Path) -> str:
+    """Run commands in the directory of a machine, and return their output. Raises AssertionError if one fails."""
+    script = re.sub(rf"(?<=\s){_SYSTEM_PATH}|(?<=cd )/(?= )", "$ROOT/", commands).replace(_DOCUMENTED, _ACTUAL)
+    work_folder()  # this sets PYTHONPATH
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    process = await asyncio.create_subprocess_exec(
+        "bash", "-euo", "pipefail", "-c", _STAND_INS + script, cwd=root,
+        env={**os.environ, "PATH": path, "ROOT": str(root), "SERVERS": str(root.parent)},
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+    )  # fmt: skip
+    output = (await process.communicate())[0].decode()
+    assert process.returncode == 0, f"on {root.name}:\n{commands}\n{output}"
+    return output
+
+
+class _Unit(Process):
+    has_own_session = False  # as for `Program`
+
+
+class Server(Machine):
+    """The page's machine 10.0.0.`number`, after `install.sh`. `units` has the processes that were started."""
+
+    def __init__(self, number: int, path: Path) -> None:
+        super().__init__(f"m{number}", _FIRST + number, path)
+        for directory in ("etc/kvstore/certs", "etc/systemd/system", "opt", "srv", "var/lib"):
+            (self.path / directory).mkdir(parents=True)
+        shutil.copytree(_UNITS, self.path / "opt/kvstore/deploy/systemd")
+        for settings in _UNITS.glob("*.env"):
+            shutil.copy(settings, self.path / "etc/kvstore")
+        routes = [f"{port}=127.0.0.1" for port in (8000, 8001, 8002)]
+        self.units: dict[str, Process] = {
+            "nginx": Program(self, "nginx", "tests.campaigns.drill.proxy", self.address, *routes)
+        }
+
+    async def run(self, commands: str) -> None:
+        """Run a block of the page. Raises AssertionError."""
+        for is_systemd, lines in groupby(commands.splitlines(), lambda line: line.startswith(("systemctl", "journal"))):
+            if not is_systemd:
+                await shell("\n".join(lines), self.path)
+                continue
+            for line in lines:
+                await self._systemd(line)
+
+    async def _systemd(self, line: str) -> None:
+        if follows := re.fullmatch(r'journalctl .* (\S+) +# until it says "(.*)"', line):
+            await until(lambda: self.units[follows[1]].has_logged(follows[2]), PATIENCE_S)
+            return
+        verb, *names = (word.strip("'") for word in line.replace(" --now", "").split()[1:])
+        assert verb in ("start", "enable", "stop", "disable", "daemon-reload"), line
+        for name in names:
+            if verb in ("stop", "disable"):
+                await asyncio.gather(*(self.units[one].terminate() for one in fnmatch.filter(self.units, name)))
+            elif not name.endswith(".timer"):
+                self.units[name] = self._unit(name).start()
+
+    def _unit(self, name: str) -> Process:
+        left = list(self.path.glob("etc/systemd/system/*/*"))
+        assert not left, f"{name} would start with the settings for one machine: {left}"
+        unit = dict(re.findall(r"(?m)^(\w+)=(.*)", (_UNITS / f"{name}.service").read_text().replace("\\\n", "")))
+        state = self.path / "var/lib" / unit["StateDirectory"]
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        settings = read_settings(Path(self._own(unit["EnvironmentFile"])))
+        command = re.sub(r"/opt/[\w-]+/\.venv/bin", "$PROGRAMS", unit["ExecStart"]).replace("$$", "$")
+        environment = {key: self._own(value) for key, value in settings.items()}
+        return _Unit(
+            self.path / f"{name}.log", [*self.inside, "sh", "-c", f"exec {self._own(command)}"], directory=state,
+            environment={**environment, "PROGRAMS": str(Path(sys.executable).parent), "KVSTORE_CLUSTER_FILE": None},
+        )  # fmt: skip
+
+    def _own(self, text: str) -> str:
+        return re.sub(rf"(?<![\w/]){_SYSTEM_PATH}", f"{self.path}/", text).replace(_DOCUMENTED, _ACTUAL)
+
+    def set(self, file: str, lines: str) -> None:
+        """Replace or add lines in a file of /etc/kvstore, as with an editor."""
+        path, names = self.path / "etc/kvstore" / file, tuple(re.findall(r"(?m)^\w+=", lines))
+        kept = [line for line in path.read_text().splitlines() if not line.startswith(names)]
+        path.write_text("\n".join([*kept, lines]))
+
+    def kill_all(self) -> None:
+        for unit in self.units.values():
+            unit.kill()
