@@ -38,6 +38,11 @@ def check_manifest(path: str) -> None:
             offset += _HEADER.size + length
 
 
+def missing_tables(path: str, names: set[str]) -> set[str]:
+    """Return those of the tables `names` that have no file in the database in `path`."""
+    return {name for name in names if not Path(path, name).exists()}
+
+
 @contextmanager
 def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
     """Yield the path of a temporary database that consists of one table of the database in `path`. Raises OSError.

@@ -25,7 +25,7 @@ KVSTORE = {
     "shares": set(),
     "work": set(),
     "system": {"protocol"},
-    "state": LOWEST | {"system.checkpoint", "system.compactor", "system.files.disk", "system.shortage"},
+    "state": LOWEST | {f"system.{name}" for name in ("checkpoint", "compactor", "files.disk", "manifest", "shortage")},
     "raft": LOWEST | OUTSIDE,
     "backup": {"protocol", "system", "state"},
     "client": {"protocol", "system", "backup"},

@@ -44,9 +44,8 @@ from kvstore.state.storage.tombstones import Marks, RecentDeletions
 from kvstore.state.storage.undo import Undo
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
-from kvstore.system.env import SystemFiles
 from kvstore.system.files.disk import complete_fsyncs
-from kvstore.system.manifest import check_manifest, single_table
+from kvstore.system.manifest import check_manifest, missing_tables, single_table
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace, paced_sorted
 
@@ -834,13 +833,13 @@ class RocksStorage:
             copy_database(self._path, path, _tables_of)
         except Exception as error:
             # A compaction may remove a table at any time, but only after the database has stopped listing it.
-            missing = {name for name in self._tables() if not SystemFiles().exists(self._path + name)} & self._tables()
+            missing = missing_tables(self._path, self._tables()) & self._tables()
             if missing and not self.damage:
-                self.damage = f"the state in {self._path} is damaged: {min(missing).lstrip('/')} is missing"
+                self.damage = f"the state in {self._path} is damaged: {min(missing)} is missing"
             raise self._failed(f"writing a checkpoint to {path}", error) from error
 
     def _tables(self) -> set[str]:
-        return {file["name"] for file in self._db.live_files()}
+        return {file["name"].lstrip("/") for file in self._db.live_files()}
 
     def verify(self) -> None:
         try:
