@@ -6,16 +6,21 @@ the Content-Security-Policy names its hash. So a live page needs three requests:
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
+import mimetypes
+import os
 import secrets
 from collections.abc import Callable, Iterable
 from functools import cache, lru_cache, partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 from markupsafe import Markup, escape
+from msgspec import Struct
 
 from services.contracts.catalogue import obstacles
 from services.contracts.catalogue.product_lists import ProductSummary
@@ -25,8 +30,9 @@ from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
 from services.pages import plots, waits, wording
 from services.pages.visitor.localization import language_name
-from services.pages.visitor.visit import Visit
+from services.pages.visitor.visit import Site, Visit
 from services.shared.overlay import OverlaidTemplates, Overlay
+from services.shared.untrusted_files import open_inside
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"
@@ -142,10 +148,16 @@ async def read_style(overlay: Overlay, request: web.Request) -> web.Response:
 
 async def read_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
     """Respond with a static file of the overlay. Its address stays when it changes, so it is cached only briefly."""
-    path = overlay.static.get(request.match_info["name"])
-    if path is None or path.is_symlink():  # a link may have replaced it since the start
-        raise web.HTTPNotFound
-    return web.FileResponse(path, headers={"Cache-Control": "public, max-age=300"})
+    name, task = request.match_info["name"], asyncio.current_task()
+    assert task is not None
+    try:
+        handle = open_inside(overlay.static[name], f"static/{name}")
+    except (KeyError, OSError):  # a link may have replaced it since the start
+        raise web.HTTPNotFound from None
+    task.add_done_callback(lambda _: os.close(handle))  # the request's task also sends the response
+    kind = mimetypes.guess_type(name)[0] or "application/octet-stream"
+    headers = {"Cache-Control": "public, max-age=300", "Content-Type": kind}
+    return web.FileResponse(f"/dev/fd/{handle}", headers=headers)  # by its name, it could open another file
 
 
 def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
@@ -179,12 +191,23 @@ def check_templates(overlay: Overlay) -> None:
     )
 
 
+def _is_exposed(value: object, name: str) -> bool:
+    """Return whether an overlay's template may use an attribute. Nothing here may lead to a secret or a file."""
+    if isinstance(value, web.BaseRequest):
+        return name in ("method", "path", "query", "headers", "match_info")
+    if isinstance(value, Site):
+        return name in ("public_url", "console_url", "zone", "test_cards")
+    module = value.__name__ if isinstance(value, ModuleType) else type(value).__module__
+    return isinstance(value, Struct) or module.startswith(("services.contracts.", "services.pages."))
+
+
 @cache
 def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
     return OverlaidTemplates(
         overlay,
         "templates",
         TEMPLATES,
+        _is_exposed,
         _=_translator(partial(overlay.translated, language)),
         style_path=_style(overlay)[0],
         script=Markup(_SCRIPT),  # noqa: S704  # our own file

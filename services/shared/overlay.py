@@ -3,6 +3,8 @@
 A mistake in it never closes the shop. `make shop` and `check-overlay` name it and stop, because a person has just typed
 them. A service may be restarting after a crash, so it names the mistake and uses ours instead. Only static files are
 read after the start, so customers never see a half-edited template.
+
+Its author is not trusted with the server's secrets, so links are refused and templates run in a sandbox.
 """
 
 from __future__ import annotations
@@ -10,23 +12,49 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import date
+from enum import Enum
 from functools import cache
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import jinja2
 import structlog
 from babel import localedata
 from jinja2 import meta, nodes
+from jinja2.sandbox import SandboxedEnvironment
 
 from services.shared.translations import CATALOGUES, our_texts, parse_catalogue, placeholders
+from services.shared.untrusted_files import open_inside, read_inside
 
 T = TypeVar("T")
 _CATALOGUE: Final = re.compile(r"locale/(staff/)?([a-z]{2})\.po")
 _NAMES: Final = "style.css, static/…, templates/….html, emails/….txt, or a language such as locale/fr.po"
+_PLAIN_DATA: Final = (str, int, float, tuple, list, set, frozenset, date, Enum)
 
 log = structlog.get_logger("services.overlay")
+
+
+def overlay_files(folder: Path, on_error: Callable[[OSError], None] | None = None) -> Iterator[str]:
+    """Yield the names of an overlay's files and links, except hidden ones and the files that editors leave behind.
+    The check, the services, the installer and the backup all use this list."""
+    for parent, folders, names in os.walk(folder, onerror=on_error):
+        links = {name for name in (*folders, *names) if name[0] != "." and Path(parent, name).is_symlink()}
+        folders[:], names = (sorted(x for x in some if not re.search(r"^\.|~$|\.mo$", x)) for some in (folders, names))
+        yield from (Path(parent, name).relative_to(folder).as_posix() for name in sorted({*names, *links}))
+
+
+class _Sandbox(SandboxedEnvironment):
+    """Allows the attributes of plain data, and those that `is_exposed`. Jinja's own sandbox allows every public one,
+    such as `read_text` of a path."""
+
+    is_exposed: Callable[[object, str], bool] = staticmethod(lambda value, name: False)
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        is_data = isinstance(obj, _PLAIN_DATA) or (isinstance(obj, Mapping) and hasattr(dict, attr))
+        is_allowed = is_data or type(obj).__module__.startswith("jinja2.") or self.is_exposed(obj, attr)
+        return is_allowed and super().is_safe_attribute(obj, attr, value)
 
 
 class Overlay:
@@ -36,44 +64,39 @@ class Overlay:
         self.folders = folders
         self.mistakes: list[str] = []
         self.style = ""
-        self.static: dict[str, Path] = {}
+        self.static: dict[str, Path] = {}  # the folder that contains static/NAME
         self.templates: dict[str, dict[str, str]] = {"templates": {}, "emails": {}}
         self.languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("*.po"))})
         self.staff_languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("staff/*.po"))})
         self._texts: dict[str, dict[str, str]] = {}
         for folder in folders:
-            for path in self._files(folder):
-                name = path.relative_to(folder).as_posix()
+            for name in overlay_files(folder, lambda error: self.mistakes.append(str(error))):
                 try:
-                    self._read(name, path)
+                    self._read(folder, name)
                 except jinja2.TemplateSyntaxError as error:
                     self.mistakes.append(f"{name}: line {error.lineno}: {error.message}")
                 except (SyntaxError, RecursionError) as error:  # Jinja leaves some mistakes to Python's compiler
                     self.mistakes.append(f"{name}: {error.args[0]}")
-                except (OSError, UnicodeDecodeError) as error:
-                    self.mistakes.append(f"{name}: it must be readable, and in UTF-8: {error}")
+                except OSError as error:
+                    self.mistakes.append(f"{name}: {error.strerror}")
+                except UnicodeDecodeError as error:
+                    self.mistakes.append(f"{name}: it must be in UTF-8: {error}")
 
-    def _files(self, folder: Path) -> Iterator[Path]:
-        """Yield all files and links, except hidden ones and those that editors leave behind."""
-        for parent, folders, names in os.walk(folder, onerror=lambda error: self.mistakes.append(str(error))):
-            folders[:] = sorted(name for name in folders if not name.startswith("."))
-            names += [name for name in folders if Path(parent, name).is_symlink()]
-            yield from (Path(parent, name) for name in sorted(names) if not re.search(r"^\.|~$|\.mo$", name))
+    def _read(self, folder: Path, name: str) -> None:
+        def text() -> str:
+            return read_inside(folder, name).decode("utf-8-sig").replace("\r\n", "\n")
 
-    def _read(self, name: str, path: Path) -> None:
         part, _, inner = name.partition("/")
-        if path.is_symlink():  # it could publish a secret
-            self.mistakes.append(f"{name}: it is a symbolic link. Replace it with a copy")
-        elif part == "static":
-            self.static[inner] = path
+        os.close(open_inside(folder, name))
+        if part == "static":
+            self.static[inner] = folder
         elif name == "style.css":
-            self.style += path.read_text(encoding="utf-8-sig")
-        elif part in self.templates and path.suffix in (".html", ".txt"):
-            source = path.read_text(encoding="utf-8-sig")
-            jinja2.Environment(autoescape=True).compile(source)
+            self.style += text()
+        elif part in self.templates and name.endswith((".html", ".txt")):
+            _Sandbox(autoescape=True).compile(source := text())  # compiling already evaluates constant expressions
             self.templates[part][inner] = source
         elif (found := _CATALOGUE.fullmatch(name)) and localedata.exists(found[2]):
-            texts, mistakes = parse_catalogue(path.read_text(encoding="utf-8-sig"))
+            texts, mistakes = parse_catalogue(text())
             self.mistakes += [f"{name}: {mistake}" for mistake in mistakes]
             self._texts.setdefault(found[2], {}).update(texts)
             self.languages |= {found[2]}
@@ -97,22 +120,27 @@ NO_OVERLAY: Final = Overlay()
 
 class OverlaidTemplates:
     """The templates in one `part` of an overlay, above ours in `folder`. There, `original/NAME` is our template. All
-    of them get `values`."""
+    of them get `values`. If `is_exposed(value, name)`, the overlay may use that attribute of an object."""
 
-    def __init__(self, overlay: Overlay, part: str, folder: Path, /, **values: object) -> None:
+    def __init__(
+        self, overlay: Overlay, part: str, folder: Path,
+        is_exposed: Callable[[object, str], bool] = _Sandbox.is_exposed, /, **values: object,
+    ) -> None:  # fmt: skip
         self._overlay, self._part, self.sources = overlay, part, overlay.templates[part]
         self._loader = jinja2.FileSystemLoader(folder)
-        self.ours = jinja2.Environment(
-            loader=self._loader,
-            autoescape=jinja2.select_autoescape(["html"], default=part != "emails"),
-            undefined=jinja2.StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-            auto_reload=False,
-        )
+        options: dict[str, Any] = {
+            "autoescape": jinja2.select_autoescape(["html"], default=part != "emails"),
+            "undefined": jinja2.StrictUndefined,
+            "trim_blocks": True,
+            "lstrip_blocks": True,
+            "auto_reload": False,
+        }
+        self.ours = jinja2.Environment(loader=self._loader, **options)  # noqa: S701  # the options have autoescape
         self.ours.globals.update(values)
         loaders = [jinja2.DictLoader(self.sources), self._loader, jinja2.PrefixLoader({"original": self._loader})]
-        self.overlaid = self.ours.overlay(loader=jinja2.ChoiceLoader(loaders))
+        self.overlaid = _Sandbox(loader=jinja2.ChoiceLoader(loaders), **options)
+        self.overlaid.globals.update(values)
+        self.overlaid.is_exposed = is_exposed
 
     def render(self, name: str, render: Callable[[jinja2.Environment], T]) -> T:
         """Return the result of `render` with the overlay's templates. If that fails, log it, and use only ours."""
@@ -133,7 +161,7 @@ class OverlaidTemplates:
             tree = self.ours.parse(self._loader.get_source(self.ours, name)[0])
             return tree, meta.find_undeclared_variables(tree)
 
-        trees = {name: self.ours.parse(source) for name, source in self.sources.items()}
+        trees = {name: self.overlaid.parse(source) for name, source in self.sources.items()}
         ours, files = self.ours.list_templates(), self.overlaid.list_templates()
         for name, tree in trees.items():
             wanted = set(ours if Path(name).name.startswith("_") else models_of(name))
@@ -167,6 +195,8 @@ class OverlaidTemplates:
         """Yield the mistakes that Jinja finds only when it evaluates an expression."""
         for node in tree.find_all(nodes.Expr):
             match node:
+                case nodes.Getattr(attr=name) if name.startswith("_"):
+                    yield f"line {node.lineno}: a template must not use the private attribute '{name}'"
                 case nodes.Getattr(node=nodes.Name(name=of), attr=name) if name not in attributes.get(of, [name]):
                     yield f"line {node.lineno}: '{of}' has no attribute '{name}'"
                 case nodes.Filter(name=name) | nodes.Test(name=name) if name not in self.ours.filters | self.ours.tests:

@@ -79,6 +79,8 @@ class Site(Struct, frozen=True, kw_only=True):
     test_cards: Mapping[str, Sequence[TestCard]] = {}
     has_cache: bool = True
 
+    __repr__ = object.__repr__  # a template could print the secret
+
 
 class Backends:
     """The part of the calls that all visits of a process share."""

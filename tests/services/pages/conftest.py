@@ -19,6 +19,7 @@ from services.pages.app import create_app
 from services.pages.visitor import visit
 from services.pages.visitor.visit import Site
 from services.shared.auth.tokens import Role
+from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import attacked, cheap_hashes, store
 from tests.services.pages.visitor import Visitor
@@ -69,6 +70,13 @@ class Pages:
 @pytest.fixture
 async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pages]:
     monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", PATIENCE_S)  # a busy machine must not look like an outage
+    # A page of an overlay extends ours, so all of ours must also work in the sandbox.
+    render = OverlaidTemplates.render
+    monkeypatch.setattr(
+        OverlaidTemplates,
+        "render",
+        lambda self, name, work: render(self, name, work) if self.sources else work(self.overlaid),
+    )
     async with (
         PaidShop(store, tmp_path, with_users=True, all_methods=True, with_credit=True) as paid,
         AsyncExitStack() as stack,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import aiohttp
@@ -22,8 +23,9 @@ from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
 from services.shared.time_zone import shop_zone
 from tests.services.pages.catalogue import TEMPLATE
-from tests.services.pages.conftest import Pages
+from tests.services.pages.conftest import SECRET, Pages
 from tests.support.imports import ROOT
+from tests.support.patience import until
 
 HOME, PAID, FRENCH = "templates/shop/products.html", "emails/order-paid.txt", "locale/fr.po"
 EXTENDS = '{% extends "original/shop/products.html" %}'
@@ -112,6 +114,7 @@ def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
         (HOME, "{% block welcome %}Hello{% endblock %}", "only a part of a page"),
         ("templates/parts.html", '{% extends "original/parts.html" %}{% macro time() %}{% endmacro %}', "macro 'time'"),
         ("templates/shop/product.html", "{{ product.nmae }}", "no attribute 'nmae'"),
+        (HOME, "{{ lipsum.__globals__ }}", "private attribute '__globals__'"),
         ("templates/home.html", "", "replaces no template"),
         ("styles.css", "", "no such file"),
         ("style.css", "\udce9", "UTF-8"),
@@ -139,6 +142,70 @@ def test_a_link_is_named_and_publishes_nothing(tmp_path: Path) -> None:
         (folder / name).symlink_to(tmp_path / target)
     overlay = Overlay(folder)
     assert (overlay.style, [*overlay.static], len(overlay.mistakes)) == ("", ["a.png"], 3)
+
+
+@pytest.mark.parametrize("name", ["static/fonts~", "static/fr.mo", "static/key", "style.css"])
+@pytest.mark.parametrize("plant", [os.symlink, os.link])
+def test_a_link_is_refused_or_never_used(tmp_path: Path, name: str, plant: Callable[[Path, Path], None]) -> None:
+    folder = write(tmp_path, {"key": "secret", "overlay/static/a.png": ""}) / "overlay"
+    plant(tmp_path / "key", folder / name)
+    overlay = Overlay(folder)
+    assert (overlay.style, [*overlay.static]) == ("", ["a.png"])
+    assert bool(overlay.mistakes) == (plant is os.symlink or not name.endswith(("~", ".mo")))
+
+
+def test_a_named_pipe_is_refused(tmp_path: Path) -> None:
+    os.mkfifo(write(tmp_path, {"static/a.png": ""}) / "static/pipe")
+    with pytest.raises(CannotServe, match=r"static/pipe.*special file"):
+        check_folder(tmp_path)
+
+
+async def test_a_link_that_appears_after_the_start_publishes_nothing(pages: Pages, tmp_path: Path) -> None:
+    files = {"secrets/key": "secret", "overlay/static/fonts/key": "", "overlay/static/a.css": "ours"}
+    static = write(tmp_path, files) / "overlay/static"
+    await pages.serve(overlay=Overlay(static.parent))
+    (static / "fonts").rename(tmp_path / "fonts")
+    (static / "fonts").symlink_to(tmp_path / "secrets")
+    await get(pages, "/static/fonts/key", 404)
+    os.link(tmp_path / "secrets/key", static / "a.css.gz")  # aiohttp prefers a compressed file with such a name
+    url = pages.server.make_url("/static/a.css")
+    async with aiohttp.request("GET", url) as response:
+        assert (await response.text(), response.content_type) == ("ours", "text/css")
+        assert "default-src 'none'" in response.headers["Content-Security-Policy"]
+    async with aiohttp.request("GET", url, headers={"If-None-Match": response.headers["ETag"]}) as response:
+        assert response.status == 304
+    await until(lambda: str(static / "a.css") not in map(os.path.realpath, Path("/dev/fd").iterdir()))
+
+
+async def test_a_page_reaches_no_secret_and_no_file(pages: Pages, tmp_path: Path) -> None:
+    attempts = [
+        "lipsum.__globals__.os.getcwd()",
+        "(lipsum|attr('__globals__')).os.getcwd()",
+        "visit.site.secret",
+        "visit.site['secret']",
+        "[visit]|map(attribute='site.secret')|join",
+        "'{0.site.secret}'.format(visit)",
+        "visit.site.overlay.folders[0].joinpath('../key').read_text()",
+        "visit.request.app",
+        "visit.request.match_info.apps",
+        "plots.math.pi",
+    ]
+    for attempt in (*attempts, "visit.site"):
+        files = {"key": SECRET, f"overlay/{HOME}": f"<html>Reached {{{{ {attempt} }}}}"}
+        await pages.serve(overlay=Overlay(write(tmp_path, files) / "overlay"))
+        home = await get(pages, "/")
+        assert (SECRET in home, "Reached" in home) == (False, attempt not in attempts), attempt
+
+
+def test_an_email_runs_no_program(tmp_path: Path) -> None:
+    attack = f"{{{{ lipsum['__globals__'].os.mkdir('{tmp_path}/escaped') }}}}"
+    with pytest.raises(CannotServe, match="unsafe"):
+        check_folder(write(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
+    assert not (tmp_path / "escaped").exists()
+
+
+def test_our_emails_work_in_the_sandbox(tmp_path: Path) -> None:
+    check_folder(write(tmp_path, {"emails/_unused.txt": ""}))
 
 
 def test_a_catalogue_after_msgmerge_and_an_addition_at_its_end(tmp_path: Path) -> None:
