@@ -10,7 +10,7 @@ checkout=$(cd "$(dirname "$0")/.." && pwd)
 module=services.admin.own_shop.server
 
 fail() { echo "Error: $*" >&2 && exit 1; }
-installed() { PYTHONPATH=/opt/kvstore:/opt/shop /opt/kvstore/.venv/bin/python -P -m "$@"; }
+installed() { PYTHONPATH=/opt/kvstore /opt/kvstore/.venv/bin/python -P -m "$@"; }
 server() { MY_SHOP=$checkout/my-shop installed $module "$@"; }
 
 # Installs Debian's packages and this checkout. Of the earlier versions, it keeps the one in use.

@@ -49,11 +49,15 @@ def make_private_directory(path: Path) -> None:
             missing.mkdir(mode=0o700, exist_ok=True)
 
 
-def copy_directory(source: Path, target: Path, *ignored: str) -> None:
-    """Copy a directory without the names that match the patterns `ignored`. Only its owner can enter the copy, also
-    while it is written. Raises OSError."""
+def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
+    """Copy a directory. Symbolic links are left out below its path `untrusted`, and followed elsewhere. Only its owner
+    can enter the copy, also while it is written. Raises OSError."""
+
+    def links(parent: str, names: list[str]) -> list[str]:
+        return [x for x in names if Path(parent).is_relative_to(source / untrusted) and Path(parent, x).is_symlink()]
+
     make_private_directory(target)
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns(*ignored), dirs_exist_ok=True)
+    shutil.copytree(source, target, ignore=links, dirs_exist_ok=True)
     target.chmod(0o700)
 
 

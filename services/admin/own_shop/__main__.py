@@ -99,12 +99,22 @@ def load_settings() -> dict[str, str]:
     OSError, ValueError, `CannotServe` and `kvstore.StartupError`."""
     sys.path.insert(0, os.getcwd())  # a provider is loaded as the services load it: from here, with the settings
     os.environ.update(read_settings(SETTINGS) | (_OF_TRIAL if TRIAL.exists() else {}))
-    make_private_directory(Path("overlay"))
-    if Path(os.environ.get("SHOP_OVERLAY") or "overlay").resolve() != Path("overlay").resolve():
-        raise kvstore.StartupError("the backups have only the folder overlay: use that one, and remove SHOP_OVERLAY")
+    check_paths(os.environ)
     os.environ["SHOP_OVERLAY"] = "overlay"
-    if (backups := os.environ.get("BACKUP_DIRECTORY")) and Path(backups).resolve().is_relative_to(Path.cwd()):
+    return checked_variables()
+
+
+def check_paths(settings: Mapping[str, str]) -> None:
+    """Raise `kvstore.StartupError` if a path in the settings would make the backups useless."""
+    make_private_directory(Path("overlay"))
+    if Path(settings.get("SHOP_OVERLAY") or "overlay").resolve() != Path("overlay").resolve():
+        raise kvstore.StartupError("the backups have only the folder overlay: use that one, and remove SHOP_OVERLAY")
+    if (backups := settings.get("BACKUP_DIRECTORY")) and Path(backups).resolve().is_relative_to(Path.cwd()):
         raise kvstore.StartupError("the backups would be lost with the shop's folder: set BACKUP_DIRECTORY outside it")
+
+
+def checked_variables() -> dict[str, str]:
+    """Check the environment and the folder `overlay`, and return all variables. This runs the owner's code."""
     check_folder(Path("overlay"))
     shop_zone()  # it refuses a wrong name
     variables = dict(os.environ)

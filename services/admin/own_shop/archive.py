@@ -27,8 +27,10 @@ import pyrage
 
 import kvstore
 from services.admin.own_shop.folder import FIRST_ADMIN, KEYS, SETTINGS, TOKEN
+from services.shared.overlay import overlay_files
 from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import MASTER_KEY
+from services.shared.untrusted_files import read_inside
 
 ERASURES: Final = "data/erased-accounts"
 SAVED_AT: Final = "saved-at"  # under this name, `unpack` adds the time: milliseconds since 1970, or 0 for 2.0.0
@@ -68,8 +70,11 @@ class Keys:
         with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
             archive.comment = b"%d" % saved_ms
             for path in files:
+                name = path.relative_to(folder)
+                top, *inner = name.parts  # in the overlay, a link may have replaced the file since it was listed
+                content = read_inside(folder / top, Path(*inner)) if top == "overlay" else path.read_bytes()
                 try:
-                    archive.writestr(str(path.relative_to(folder)), path.read_bytes())
+                    archive.writestr(str(name), content)
                 except UnicodeEncodeError:
                     raise kvstore.StartupError(f"the name {bytes(path)!r} is not UTF-8: rename that file") from None
         return bytes(pyrage.encrypt(packed.getvalue(), [self._of_files.to_public()]))
@@ -78,20 +83,30 @@ class Keys:
         """Return the files of an archive, by name. Raises OSError and `kvstore.StartupError`."""
         try:
             with ZipFile(io.BytesIO(pyrage.decrypt(path.read_bytes(), [self._of_files]))) as archive:
+                if foreign := [name for name in archive.namelist() if not _is_saved(Path(name))]:
+                    raise pyrage.DecryptError(f"no shop saves a file named {foreign[0]!r}")
                 return {name: archive.read(name) for name in archive.namelist()} | {SAVED_AT: archive.comment or b"0"}
         except pyrage.DecryptError as error:
             why = f"{path} is damaged ({error}): get it from a copy, or move it away to use the files of other days"
             raise kvstore.StartupError(why, code="backup_damaged") from None
 
 
+def _is_saved(name: Path) -> bool:
+    """Return whether a backup may contain this path. A restore writes no other."""
+    is_inside = not name.is_absolute() and ".." not in name.parts
+    return is_inside and any(("/" / path).match(f"/{one}") for path in (name, *name.parents) for one in _SAVED)
+
+
 def files_to_save(folder: Path) -> list[Path]:
     """Return the files that a restore needs besides the store, without hidden ones. Raises OSError.
 
     Links are followed, except within the overlay: a restore would turn a link to a secret into a public file."""
-    found = [path for pattern in _SAVED for path in folder.glob(str(pattern))]
+    overlay = folder / "overlay"
+    found = [path for pattern in _SAVED for path in folder.glob(str(pattern)) if path != overlay]
     for directory in filter(Path.is_dir, found):  # the list grows meanwhile
-        is_public = directory.is_relative_to(folder / "overlay")
-        found += [one for one in directory.iterdir() if one.name[0] != "." and not (is_public and one.is_symlink())]
+        found += [one for one in directory.iterdir() if one.name[0] != "."]
+    public = [overlay / name for name in overlay_files(overlay)]
+    found += [one for one in public if not one.is_symlink() and one.stat().st_nlink == 1]
     return sorted(filter(Path.is_file, found))
 
 

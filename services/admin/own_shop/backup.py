@@ -44,6 +44,7 @@ from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.telemetry.logs import configure_logs
+from services.shared.untrusted_files import read_inside
 
 _DAY_S: Final = 24 * 3600
 # A generation has data of up to 8 days before its end, and stays for 7 more. Erasure is promised in 30.
@@ -221,7 +222,9 @@ def require_disk(target: Path, local: Path) -> None:
     if not target.is_dir():
         raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or make it")
     target, seen = target.resolve(), local / "mount-points"
-    mount, known = _mount_point(target), _lines(seen)
+    mount, known = _mount_point(target), []
+    with suppress(OSError):  # root calls this too, and the backup's user may have replaced the list with a link
+        known = os.fsdecode(read_inside(local, seen.name)).splitlines()
     for point in map(Path, [*known, *_listed_mount_points()]):
         if target.is_relative_to(point) and mount in point.parents:
             why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"

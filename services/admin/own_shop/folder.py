@@ -116,6 +116,17 @@ def refuse_lost_store(folder: Path) -> None:
         )
 
 
+def as_user(user: str, *, may_read_all: bool) -> list[str]:
+    """Return the words with which root starts a command as another user. The command cannot gain rights or type into
+    root's terminal, and ends with its parent. `may_read_all` lets it read, but not write, the files of others."""
+    rights = "-all,+dac_read_search" if may_read_all else "-all"
+    return [
+        "setsid", "setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--no-new-privs",
+        "--pdeathsig=KILL", *(f"--{kind}={rights}" for kind in ("bounding-set", "inh-caps", "ambient-caps")),
+        "--securebits=+no_setuid_fixup",  # otherwise access(2) ignores the capability
+    ]  # fmt: skip
+
+
 def locked(folder: Path) -> BinaryIO:
     """Keep other starts and restores out, until the result is closed. Raises OSError and `kvstore.StartupError`."""
     file = open(f"{folder}.lock", "ab", opener=private)  # noqa: SIM115  # not inside: a restore renames the folder

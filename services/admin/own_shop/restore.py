@@ -41,6 +41,7 @@ from services.admin.own_shop.folder import (
     SETTINGS,
     TOKEN,
     TRIAL,
+    as_user,
     local_backups,
     locked,
     read_settings,
@@ -77,7 +78,9 @@ def main(
     keys, source, folder = Keys(keys_file), source.resolve(), directory.resolve()
     if source.is_relative_to(folder):
         raise kvstore.StartupError(f"a restore replaces {directory}: first move the backups out of it")
-    if source.match(f"{keys.shop}/*/store/*.base"):  # this needs no manifest
+    is_base = source.match(f"{keys.shop}/*/store/*.base")
+    _refuse_special_files((source.parents[3] if is_base else source) / keys.shop)
+    if is_base:  # this needs no manifest
         state, source = [str(source)], source.parents[3]
         archives = sorted(source.glob(f"{keys.shop}/*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
     else:
@@ -141,6 +144,14 @@ def _expected_files_ms(restored: dict[str, Any]) -> float:
     # A single base has no label, but the files are saved every day. The archives of 2.0.0 have no time.
     end = datetime.fromisoformat(restored["backup_end"])
     return (end - timedelta(days=1)).timestamp() * 1000 if restored["authenticated"] else 0
+
+
+def _refuse_special_files(backups: Path) -> None:
+    """Raise `kvstore.StartupError` if somebody has planted a link or a named pipe, which could block the restore."""
+    for path in (Path(parent, name) for parent, folders, names in os.walk(backups) for name in folders + names):
+        if os.path.islink(path) or (not (os.path.isfile(path) or os.path.isdir(path)) and os.path.exists(path)):
+            why = f"{path} is a link or a special file, which no backup contains: delete it"
+            raise kvstore.StartupError(why, code="backup_damaged")
 
 
 def _skip_if_replaced(generation: Path, damage: Exception) -> None:
@@ -227,8 +238,13 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
 def _restore_store(state: list[str], folder: Path, port: int) -> dict[str, Any]:
     """Make the node's directory. Return the output of `kvstore restore`. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_ABOVE}"
+    command = [*KVSTORE]
+    if folder.with_suffix("") == ON_SERVER:
+        make_private_directory(folder / "data/n1")
+        shutil.chown(folder / "data/n1", "kvstore", "kvstore")
+        command[:0] = as_user("kvstore", may_read_all=True)
     done = subprocess.run(  # noqa: S603  # our own command
-        [*KVSTORE, "restore", *state, "--identity", folder / KEYS, "--data-dir", folder / "data/n1", "--name", "n1",
+        [*command, "restore", *state, "--identity", folder / KEYS, "--data-dir", folder / "data/n1", "--name", "n1",
          "--peers", peers, "--output", "json"],
         env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (folder / TOKEN).read_text().strip()}, stdout=subprocess.PIPE,
     )  # fmt: skip

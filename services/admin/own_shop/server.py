@@ -2,11 +2,15 @@
 
 The folder moves to /srv/shop, which only root can enter, and `my-shop` becomes a link to it. It stays the only source:
 each installation derives /etc/kvstore/*.env and /opt/shop from it again. So every step can be repeated after a kill.
+
+Root only moves files and writes units. Templates, the owner's modules and all clients of the store run as other users
+(`_start`), and no setting enters root's environment. In a folder that others can write, root uses `untrusted_files.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import pwd
 import re
@@ -15,15 +19,23 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 import kvstore
+from services.admin.access_keys import OF_EVERY_SHOP
 from services.admin.own_shop import restore as restoring
-from services.admin.own_shop.__main__ import check_ports, load_settings, prepare_backups, providers_for_tests
+from services.admin.own_shop.__main__ import (
+    check_paths,
+    check_ports,
+    checked_variables,
+    prepare_backups,
+    providers_for_tests,
+)
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
 from services.admin.own_shop.folder import (
     FIRST_ADMIN,
@@ -33,19 +45,20 @@ from services.admin.own_shop.folder import (
     SETTINGS,
     TOKEN,
     TRIAL,
+    as_user,
     local_backups,
     locked,
     read_settings,
     refuse_lost_store,
     set_setting,
 )
-from services.admin.own_shop.welcome import welcome
 from services.admin.rights import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup
 from services.shared.command_line import Command
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.local_shop import FIRST, ORDERS_URL, USERS_URL, LocalStore
+from services.shared.overlay import overlay_files
 from services.shared.private_files import (
     ADMIN,
     SECRETS,
@@ -55,11 +68,19 @@ from services.shared.private_files import (
     replace_file,
     secret,
 )
+from services.shared.untrusted_files import open_inside, read_inside
 
 _STORE: Final = LocalStore(ON_SERVER / FIRST.directory, "127.0.0.1:7421")
 _SYSTEMD: Final = Path("/etc/systemd/system")
 _STATE: Final = Path("/var/lib")
 _PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and of the owner's modules, which all services may read
+_STAGED: Final = Path("/opt/shop.new")  # these copies until they are checked
+_OPERATOR: Final = "shop-admin"  # the user of commands. It may read all files, and replace those in data/secrets
+_MODULE: Final = "services.admin.own_shop.server"
+# setpriv starts as root, so a variable such as LD_PRELOAD must not be set until it has changed the user.
+_SET_VARIABLES: Final = (
+    "import json, os, sys; os.execve(sys.argv[1], sys.argv[1:], json.loads(os.environ['VARIABLES']))"
+)
 _SERVICES: Final = ("users", "orders", "worker", "pages")
 _UNITS: Final = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvstore-backup")
 # Which processes get a variable. The first prefix that fits decides. Unknown names are those of payment providers.
@@ -108,16 +129,17 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     os.chdir(ON_SERVER)
     for name, value in answers.items():
         set_setting(SETTINGS, name, value)
-    _check()
     settings = read_settings(SETTINGS)
     _prepare_folder(settings["BACKUP_DIRECTORY"])
+    _check()
     _write_configuration(settings)
     _run("systemctl", "daemon-reload")
     _run("systemctl", "--quiet", "enable", "caddy", *_UNITS)
     _run("systemctl", "restart", "caddy", *_UNITS)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
-    asyncio.run(_while_units_run(welcome(_STORE.endpoints, email, str(FIRST_ADMIN), *urls)))
-    asyncio.run(_back_up("The shop is open meanwhile"))
+    _watch_units(_start(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
+    FIRST_ADMIN.touch(0o600)
+    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is open meanwhile"))
 
 
 @main.command(params=[one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port")])
@@ -135,9 +157,9 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         if is_installed:
             _run("systemctl", "start", *_UNITS)
         raise
-    for state in ("shop/*", "kvstore-backup"):  # the restored cluster need not descend from the one that they know
-        for known in _STATE.glob(f"{state}/data/*-cluster-id"):
-            known.unlink()
+    # The restored cluster need not descend from the one that the units know. Unlike a glob, find follows no link.
+    for state in (*_STATE.glob("shop/*"), *_STATE.glob("kvstore-backup")):
+        _run("find", state, "-maxdepth", "2", "-type", "f", "-path", "*/data/*-cluster-id", "-delete")
     backups = read_settings(ON_SERVER / SETTINGS).get("BACKUP_DIRECTORY")
     if backups and not _is_usable(backups):  # such as a copy in /home. That must not keep the shop closed
         click.echo(f"Warning: new backups stay on the shop's own disk, because {_NOT_USABLE.format(backups)}.")
@@ -146,9 +168,27 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
 
 
 def _check() -> None:
-    """Find mistakes in the settings and the overlay, before a restart would close the shop because of them."""
+    """Copy the overlay and the owner's modules to `_STAGED`. Find mistakes in these copies and in the settings, before
+    a restart would close the shop because of them."""
     os.chdir(ON_SERVER)
-    variables = load_settings()
+    check_paths(settings := read_settings(SETTINGS))
+    _remove(_STAGED)
+    make_private_directory(_STAGED / "overlay")
+    for name in overlay_files(Path("overlay")):
+        make_private_directory((copy := _STAGED / "overlay" / name).parent)
+        copy.write_bytes(read_inside(ON_SERVER / "overlay", name))
+    for module in Path().glob("*.py"):
+        shutil.copy(module, _STAGED)
+    _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
+    _wait(
+        _start("shop-orders", environments(_variables(settings))["orders"], _MODULE, "check-copies", directory=_STAGED)
+    )
+
+
+@main.command("check-copies")
+def check_copies() -> None:
+    """Do the unprivileged part of `check`."""
+    variables = checked_variables()
     asyncio.run(providers_for_tests(variables.get("PAYMENT_PROVIDERS", "").split()))
     if url := variables.get("MAIL_URL", "").strip():
         SmtpMailer(url)
@@ -160,16 +200,21 @@ main.command("check")(_check)
 @main.command("back-up")
 def back_up() -> None:
     """Wait until the backups have all changes."""
-    asyncio.run(_back_up("Nothing was upgraded. To upgrade all the same, add --no-backup"))
+    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "Nothing was upgraded. To upgrade anyway, add --no-backup"))
+
+
+@main.command("wait-for-backup")
+@click.argument("otherwise")
+def wait_for_backup(otherwise: str) -> None:
+    """Do the unprivileged part of `back-up`."""
+    asyncio.run(_back_up(otherwise))
 
 
 @main.command()
 @click.argument("words", nargs=-1)
 def run(words: tuple[str, ...]) -> None:
     """Run a command of `python -m services` in the shop's folder, with its settings."""
-    os.chdir(ON_SERVER)
-    command = [sys.executable, "-m", "services", *words]
-    os.execve(sys.executable, command, os.environ | read_settings(SETTINGS))  # noqa: S606  # our own command
+    _wait(_start(_OPERATOR, os.environ | read_settings(ON_SERVER / SETTINGS), "services", *words))
 
 
 def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dict[str, str]:
@@ -192,7 +237,7 @@ def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dic
 
 def _is_usable(backups: str) -> bool:
     """Return whether the hardened unit can see a directory, and its file can name it."""
-    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\n]+').fullmatch
+    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\x00-\x1f]+').fullmatch
     return bool(usable(backups) and usable(os.path.realpath(backups)))
 
 
@@ -207,9 +252,13 @@ def move(link: Path, target: Path) -> None:
         return
     with locked(source):
         if not target.exists():
+            for name in overlay_files(overlay := source / "overlay"):  # refuse a link while nothing has changed
+                os.close(open_inside(overlay, name))
             replace_file(source / MOVED, secrets.token_hex(16).encode())
             _remove(draft := Path(f"{target}.moving"))
-            copy_directory(source, draft)
+            copy_directory(source, draft, untrusted="overlay")
+            for name in overlay_files(draft / "overlay"):  # a link may have replaced the file during the copy
+                (draft / "overlay" / name).write_bytes(read_inside(overlay, name))
             if local_backups(source).exists():
                 copy_directory(local_backups(source), local_backups(target))
             os.sync()
@@ -229,14 +278,18 @@ def move(link: Path, target: Path) -> None:
 def _prepare_folder(backups: str) -> None:
     """Make the files that the units cannot make themselves, and give each unit those that it writes."""
     make_private_directory(node := FIRST.directory / "n1")
+    names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
     if not FIRST_ADMIN.exists():  # later, new files would hide that the right ones are lost
-        for path in MASTER_KEYS:
-            secret(Path(path).name)
-    for name in ("USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"):
-        secret(name)
+        names += [Path(path).name for path in MASTER_KEYS]
+    make_private_directory(SECRETS)
+    for name in names:
+        if not settings.get(name):
+            secret(name)
     if not TOKEN.exists():
         replace_file(TOKEN, secrets.token_hex(16).encode())
-    access_key(_STORE.access, ADMIN)
+    for name in (ADMIN, *OF_EVERY_SHOP):
+        access_key(_STORE.access, name)
+    shutil.chown(SECRETS, _OPERATOR)  # for rotate-master-key. A link there reveals nothing that this user cannot read
     _give("kvstore", node)
     _give("kvstore", _STORE.access / ADMIN)
     prepare_backups(ON_SERVER, backups)
@@ -249,7 +302,7 @@ def _prepare_folder(backups: str) -> None:
         try:
             make_private_directory(own := Path(backups, Keys(KEYS).shop))
             _give("shop-backup", own)
-        except (OSError, click.ClickException) as error:  # a network share may decide on owners itself
+        except OSError as error:  # a network share may decide on owners itself
             click.echo(f"Warning: {error}. See that the user shop-backup may write to {backups}.")
 
 
@@ -265,10 +318,15 @@ def environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
     return found
 
 
-def _write_configuration(settings: dict[str, str]) -> None:
+def _variables(settings: dict[str, str]) -> dict[str, str]:
+    """Return the secrets and the settings of all services."""
     variables = {path.name: secret(path.name) for path in SECRETS.glob("[A-Z]*")}
     variables |= {name: value for name, value in settings.items() if value}
-    files = environments(variables | {"SHOP_OVERLAY": str(_PUBLIC / "overlay")}) | {"backup": dict(settings)}
+    return variables | {"SHOP_OVERLAY": str(_PUBLIC / "overlay")}
+
+
+def _write_configuration(settings: dict[str, str]) -> None:
+    files = environments(_variables(settings)) | {"backup": dict(settings)}
     for name, of_process in files.items():
         key = SHOP_BACKUP if name == "backup" else name
         of_process["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
@@ -286,24 +344,40 @@ def _write_configuration(settings: dict[str, str]) -> None:
     writable = f'[Service]\nReadWritePaths="-{backups}"\n'
     replace_file(_SYSTEMD / "kvstore-backup.service.d/directory.conf", writable.encode())
 
+    _run("chmod", "-R", "u=rwX,go=rX", *(_SYSTEMD / one.name for one in ours))
     _remove(_PUBLIC)
-    copy_directory(Path("overlay"), _PUBLIC / "overlay", ".*")
-    for module in Path().glob("*.py"):
-        shutil.copy(module, _PUBLIC)
-    _run("chmod", "-R", "u=rwX,go=rX", _PUBLIC, *(_SYSTEMD / one.name for one in ours))
+    _STAGED.rename(_PUBLIC)
 
 
-async def _while_units_run(work: Coroutine[None, None, None]) -> None:
-    """Await `work`. If a unit ends meanwhile, print its log, and raise `click.ClickException`."""
-    task = asyncio.create_task(work)
-    while not task.done():
-        await asyncio.wait([task], timeout=1)
+def _start(
+    user: str, variables: Mapping[str, str], *words: str, directory: Path | None = None
+) -> subprocess.Popen[bytes]:
+    """Start `python -m WORDS` as a user. It imports the owner's modules from `directory`, or the shop's folder."""
+    ours = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "LANG") if name in os.environ}
+    command = [*as_user(user, may_read_all=user == _OPERATOR), sys.executable, "-Ic", _SET_VARIABLES]
+    return subprocess.Popen(  # noqa: S603  # our own command
+        [*command, sys.executable, "-m", *words],
+        cwd=directory or ON_SERVER,
+        env=ours | {"VARIABLES": json.dumps({**variables, **ours})},
+    )
+
+
+def _wait(process: subprocess.Popen[bytes]) -> None:
+    """Wait for a process, which prints its own errors. If it fails, exit with its code."""
+    if code := process.wait():
+        sys.exit(code)
+
+
+def _watch_units(process: subprocess.Popen[bytes]) -> None:
+    """Wait for a process. If a unit ends meanwhile, print its log, and raise `click.ClickException`."""
+    while process.poll() is None:
+        time.sleep(1)
         for unit in _UNITS:
             state = _run("systemctl", "show", "--property=ActiveState,NRestarts", unit)
             if set(state.split()) != {"ActiveState=active", "NRestarts=0"}:
                 click.echo(_run("journalctl", "--output=cat", "--lines=15", f"--unit={unit}"))
                 raise click.ClickException(f"{unit} has ended, and its log is above. Correct that, and install again")
-    await task
+    _wait(process)
 
 
 async def _back_up(otherwise: str) -> None:
@@ -323,9 +397,15 @@ async def _back_up(otherwise: str) -> None:
 
 
 def _give(user: str, path: Path) -> None:
-    # chown changes the top directory last. Once that is done, a unit may be deleting files, which would make it fail.
-    if path.stat().st_uid != pwd.getpwnam(user).pw_uid:
-        _run("chown", "--quiet", "--recursive", f"{user}:", path)
+    """Make a user the owner of a file or a tree. Raises OSError if that contains a link or a special file."""
+    account = pwd.getpwnam(user)
+    if path.stat().st_uid != account.pw_uid:
+        for one in chain(path.rglob("*"), [path]):  # the top comes last, so that a killed run is repeated
+            handle = open_inside(path.parent, one.relative_to(path.parent))
+            try:
+                os.fchown(handle, account.pw_uid, account.pw_gid)
+            finally:
+                os.close(handle)
 
 
 def _remove(directory: Path) -> None:

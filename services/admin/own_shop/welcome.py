@@ -29,7 +29,7 @@ _POLL_S: Final = 0.1
 
 async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
     """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
-    owner, and write the file `first_admin`."""
+    owner, and write the file `first_admin`, if one is named."""
     store = LocalStore(FIRST.directory, endpoints)
     await _until("the store", partial(give_access, store.url(ADMIN), (*OF_EVERY_SHOP, SHOP_BACKUP), store.access))
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
@@ -50,7 +50,8 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It is shown only this once. You can change it under Account.", flush=True)
-        new_file(Path(first_admin)).close()
+        if first_admin:
+            new_file(Path(first_admin)).close()
     print(f"\nYour shop runs. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 

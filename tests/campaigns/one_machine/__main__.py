@@ -129,6 +129,27 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     say("only the proxy is public, and the journal has no secret")
 
 
+def attack_root(machine: Machine, visitors: Visitors) -> None:
+    machine.run("sudo mkdir -p my-shop/overlay/static")
+    machine.run("sudo ln -s ../../data/secrets my-shop/overlay/static/fonts~")
+    assert "fonts~" in machine.run(INSTALL, fails=True)
+    machine.run("sudo rm my-shop/overlay/static/fonts~")
+    # These modules stay, so the upgrade and the restores would run them too.
+    for name in ("sitecustomize", "own"):
+        machine.run(f"sudo tee my-shop/{name}.py", "import os\nos.getuid() or open('/escaped', 'w')\n")
+    machine.run("sudo tee my-shop/overlay/static/logo.txt", "our logo")
+    machine.run("sudo -u shop-backup ln -sf /etc/shadow /srv/shop-backups/mount-points")
+    machine.run(INSTALL)
+    assert "root:" not in machine.run("sudo cat /srv/shop-backups/mount-points")
+    assert "our logo" in visitors.call("GET", "/static/logo.txt")
+    assert "no attribute" in machine.run("sudo deploy/server.sh run check-provider own:nothing", fails=True)
+    machine.run("sudo deploy/server.sh run export /tmp/products.csv")
+    assert machine.run("stat -c %U /tmp/products.csv") == "shop-admin\n"
+    machine.run("sudo deploy/server.sh run import --dry-run /tmp/products.csv")
+    assert not (machine.root / "escaped").exists()
+    say("root follows no planted link, and runs none of the owner's modules")
+
+
 def kill_each(machine: Machine, visitors: Visitors) -> None:
     visitors.buy_when_open()
     for unit in _UNITS:
@@ -164,6 +185,7 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
     noticed = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
     visitors.call("POST", f"{ORDERS}/v1/restore/confirm", noticed, token)
     assert _NOTICE not in visitors.back_office()
+    assert not (machine.root / "escaped").exists()
     say("upgraded, and went back to the backup from before the upgrade")
 
 
@@ -198,6 +220,7 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, so
     assert visitors.sees_style("#123456")
     visitors.buy()
     machine.run(AUDIT)
+    assert not (machine.root / "escaped").exists()
     say("the back office shows the notice, the shop sells, and the auditor finds nothing")
 
 
@@ -216,6 +239,7 @@ def main(work: Path) -> None:
                 visitors.check_proxy()
                 make_mistakes(machine, visitors)
                 check_isolation(machine, visitors)
+                attack_root(machine, visitors)
                 kill_each(machine, visitors)
                 upgrade(machine, visitors)
                 sold = sell_until_destroyed(machine, visitors)

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import re
 import shutil
 import sys
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
+from zipfile import ZipFile
 
 import aiohttp
+import pyrage
 import pytest
 from click.testing import CliRunner
 
@@ -472,4 +476,34 @@ def test_a_link_in_the_overlay_is_not_saved(tmp_path: Path) -> None:
     (static := tmp_path / "overlay/static").mkdir(parents=True)
     (static / "logo.png").touch()
     (static / "secret").symlink_to(__file__)
+    (tmp_path / "key").touch()
+    os.link(tmp_path / "key", static / "hard")
     assert files_to_save(tmp_path) == [static / "logo.png"]
+
+
+def test_a_link_that_replaces_a_listed_file_is_not_saved(machine: Machine) -> None:
+    machine.write("overlay/style.css", "")
+    files = files_to_save(machine.folder)
+    (style := machine.folder / "overlay/style.css").unlink()
+    style.symlink_to(machine.folder / MASTER_KEYS[0])
+    with pytest.raises(OSError, match="link or a special file"):
+        machine.keys.pack(machine.folder, files)
+
+
+@pytest.mark.parametrize("name", ["../outside/x", "overlay/../../outside/x", "{}/outside/x", "data/n1/x", "a/b.py"])
+def test_a_restore_writes_only_files_that_a_backup_saves(machine: Machine, name: str) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
+    with ZipFile(packed := io.BytesIO(), "w") as archive:
+        archive.writestr(name.format(machine.path), "planted")
+    forged = pyrage.encrypt(packed.getvalue(), [machine.keys._of_files.to_public()])
+    (generation / "files-2030-01-01.zip.age").write_bytes(forged)
+    said = machine.restore(code=1)
+    assert not (machine.path / "outside").exists()
+    assert "no shop saves a file named" in said
+
+
+@pytest.mark.parametrize("plant", [os.mkfifo, partial(os.symlink, os.devnull)], ids=["pipe", "link"])
+def test_a_special_file_in_the_backups_is_named(machine: Machine, plant: Callable[[Path], None]) -> None:
+    (store := machine.backup.generation("cluster") / "store").mkdir(parents=True)
+    plant(store / "1.base")
+    assert "1.base is a link or a special file" in machine.restore(code=1)

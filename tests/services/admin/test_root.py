@@ -1,0 +1,117 @@
+"""What root does on a server with files that others have written. `make verify NAME=one-machine` has the real users."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+from click.testing import CliRunner
+
+from services.admin.own_shop import folder, restore, server
+from services.admin.own_shop.backup import require_disk
+from tests.services.pages.test_overlay import write
+from tests.support.imports import ROOT
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")
+Plant = Callable[[Path, Path], None]
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Return the folder of an installed shop. Commands only record their user, in the file `users` beside it."""
+    files = {"settings.env": "SHOP_URL=https://a.example\n", "overlay/static/a.png": "ours", "data/key": "secret"}
+    path = write(tmp_path / "shop", files)
+    monkeypatch.setattr(server, "ON_SERVER", path)
+    monkeypatch.setattr(server, "_STAGED", tmp_path / "staged")
+    monkeypatch.setattr(
+        server,
+        "as_user",
+        lambda user, **_: ["sh", "-c", 'echo "$0" >> "$1"; shift; exec "$@"', user, f"{tmp_path}/users"],
+    )
+    monkeypatch.setattr(os, "sync", lambda: None)  # it would wait for the files of all other tests
+    monkeypatch.chdir(path)
+    with patch.dict(os.environ, PYTHONPATH=str(ROOT)):
+        yield path
+
+
+def test_the_owners_code_and_settings_reach_only_an_unprivileged_process(shop: Path) -> None:
+    provider = "import os, sys\nopen(os.environ['REPORT'], 'w').write(f'{os.getpid()} {os.getcwd()}')\nsys.exit(7)"
+    settings = f"SHOP_URL=https://a.example PAYMENT_PROVIDERS=own:open REPORT={shop}/report"
+    write(shop, {"own.py": provider, "settings.env": settings, "overlay/static/old~/b.png": "", "overlay/.git/a": ""})
+    assert CliRunner().invoke(server.main, ["check"]).exit_code == 7
+    pid, directory = (shop / "report").read_text().split()
+    assert int(pid) != os.getpid()
+    assert "REPORT" not in os.environ
+    assert (shop.parent / "users").read_text() == "shop-orders\n"
+    checked = {
+        str(path.relative_to(directory)) for path in Path(directory).rglob("*") if path.suffix in (".png", ".py")
+    }
+    assert checked == {"own.py", "overlay/static/a.png"}
+
+
+@pytest.mark.parametrize(("plant", "name"), [(os.symlink, "fonts~"), (os.symlink, "a.mo"), (os.link, "key")])
+def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant: Plant, name: str) -> None:
+    plant(shop / "data/key", shop / "overlay/static" / name)
+    result = CliRunner().invoke(server.main, ["check"])
+    assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
+    with pytest.raises(OSError, match="link or a special file"):
+        server.move(shop, shop.parent / "moved")
+    assert not (shop / folder.MOVED).exists()
+
+
+def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
+    folder.local_backups(shop).mkdir()
+    for link in (shop / "own", shop / "overlay/.hidden", folder.local_backups(shop) / "planted"):
+        link.symlink_to(shop / "data/key")
+    server.move(shop, moved := shop.parent / "moved")
+    assert (moved / "own").read_text() == "secret"
+    assert [*(moved / "overlay").iterdir(), *folder.local_backups(moved).iterdir()] == [moved / "overlay/static"]
+
+
+@pytest.mark.parametrize("plant", [os.symlink, os.link])
+def test_the_list_of_mount_points_reveals_no_other_file(tmp_path: Path, plant: Plant) -> None:
+    write(tmp_path, {"shadow": "secret", "local/a": "", "disk/a": ""})
+    plant(tmp_path / "shadow", seen := tmp_path / "local/mount-points")
+    require_disk(tmp_path / "disk", tmp_path / "local")
+    assert ("secret" in seen.read_text(), (tmp_path / "shadow").read_text()) == (False, "secret")
+
+
+def test_a_restore_deletes_nothing_through_a_link(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    state = write(shop.parent / "lib", {"shop/users/data/users-cluster-id": "", "kvstore-backup/a": ""})
+    (state / "kvstore-backup/data").symlink_to(other := write(shop.parent / "other", {"own-cluster-id": ""}))
+    run = server._run
+    monkeypatch.setattr(server, "_run", lambda *words: "" if words[0] == "systemctl" else run(*words))
+    monkeypatch.setattr(server, "_STATE", state)
+    monkeypatch.setattr(restore.main, "callback", Mock())
+    monkeypatch.setattr(server.install, "callback", Mock())
+    assert CliRunner().invoke(server.restore, ["--my-shop", str(shop), "--from", "a", "--keys", "b"]).exit_code == 0
+    assert [*state.glob("shop/users/data/*"), *other.iterdir()] == [other / "own-cluster-id"]
+
+
+@needs_root
+@pytest.mark.parametrize("plant", [os.symlink, os.link])
+def test_no_file_is_given_away_through_a_link(tmp_path: Path, plant: Plant) -> None:
+    write(tmp_path, {"shadow": "", "share/own/store/a": ""})
+    plant(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
+    with pytest.raises(OSError, match="store/link"):
+        server._give("daemon", tmp_path / "share/own")
+    link.unlink()
+    server._give("daemon", tmp_path / "share/own")
+    assert [(tmp_path / name).owner() for name in ("shadow", "share/own/store/a")] == ["root", "daemon"]
+
+
+@needs_root
+@pytest.mark.parametrize("may_read_all", [False, True])
+def test_an_unprivileged_command_cannot_write_roots_files(tmp_path: Path, may_read_all: bool) -> None:
+    (file := tmp_path / "private").touch(0o600)
+    script = 'id -u; id -G; cat "$0" && echo read; (echo > "$0") && echo written; grep NoNewPrivs /proc/self/status'
+    command = [*folder.as_user("daemon", may_read_all=may_read_all), "sh", "-c", script, str(file)]
+    user = pwd.getpwnam("daemon")
+    expected = [str(user.pw_uid), str(user.pw_gid), *["read"] * may_read_all, "NoNewPrivs:", "1"]
+    assert subprocess.run(command, capture_output=True, text=True).stdout.split() == expected
