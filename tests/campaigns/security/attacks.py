@@ -147,6 +147,24 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/backup/test_authentication.py::test_the_follower_writes_through_no_symlink",
     ),
     "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
+    # the author of a theme
+    "linked-secret": (
+        "services/pages/test_overlay.py::test_a_link_is_refused_or_never_used",
+        "services/pages/test_overlay.py::test_a_named_pipe_is_refused",
+        "services/pages/test_overlay.py::test_a_link_that_appears_after_the_start_publishes_nothing",
+        "services/admin/test_root.py::test_a_link_in_the_overlay_is_neither_installed_nor_moved",
+        "services/admin/test_root.py::test_a_move_follows_only_the_owners_links",
+        "services/admin/test_backups.py::test_a_link_in_the_overlay_is_not_saved",
+        "services/admin/test_backups.py::test_a_link_that_replaces_a_listed_file_is_not_saved",
+    ),
+    "template-code": (
+        "services/pages/test_overlay.py::test_a_page_reaches_no_secret_and_no_file",
+        "services/pages/test_overlay.py::test_an_email_runs_no_program",
+    ),
+    "root-code": (
+        "services/admin/test_root.py::test_the_owners_code_and_settings_reach_only_an_unprivileged_process",
+        "services/admin/test_root.py::test_an_unprivileged_command_cannot_write_roots_files",
+    ),
     # a stolen secret
     "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
     "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
@@ -329,6 +347,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/store/test_audit_log.py::test_nothing_that_a_stolen_key_writes_hides_an_entry",
     ),
     "rewritten-log": ("kvstore/state/access/test_append.py",),
+    "planted-link": (
+        "services/admin/test_root.py::test_the_list_of_mount_points_reveals_no_other_file",
+        "services/admin/test_root.py::test_a_restore_deletes_nothing_through_a_link",
+        "services/admin/test_root.py::test_no_file_is_given_away_through_a_link",
+        "services/admin/test_backups.py::test_a_special_file_in_the_backups_is_named",
+    ),
+    "archive-path": ("services/admin/test_backups.py::test_a_restore_writes_only_files_that_a_backup_saves",),
     "foreign-leases": (
         "kvstore/state/access/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
         "kvstore/state/access/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",
