@@ -26,6 +26,7 @@ tests/cluster/faults has `test_partitions.py` and `test_under_load.py`. `tests/s
 that a campaign can fail.
 
 A campaign kills only processes that it started, listens only on loopback, and needs no privileges. Some faults would
-need root or other machines: clocks that jump, packets that are reordered or corrupted below TCP, power loss (see
-tests/support/fakes/power_loss.py), and a slow disk. The simulation (tests/campaigns/simulation) has them.
+need root or other machines: clocks that jump, packets that are reordered or corrupted below TCP, and power loss (see
+tests/support/fakes/power_loss.py). The simulation (tests/campaigns/simulation) has them. A disk that hangs is imitated
+inside the node's process (tests/cluster/programs/hanging_disk.py).
 """

@@ -7,8 +7,10 @@ These are violations:
 - a node's process ends by itself;
 - no write is acknowledged within `WRITES_AGAIN_S` after the end of a fault, or the cluster is not
   whole within `WHOLE_S`;
+- no alarm names a node whose disk hangs, or a damaged node does not repair itself;
+- a node reports that the replicas differ, or reports damage that no fault has caused;
 - a worker gets an error that clients must never get, or a check of a feature fails (`features/`);
-- at the end, the replicas differ, a history is contradictory, a promise about leader kills or about the loss of
+- at the end, the replicas differ, a history is contradictory, a promise about leader kills, sick disks or the loss of
   writes is broken, or a kind of fault or event has never happened.
 """
 
@@ -27,7 +29,7 @@ import msgspec
 
 from bench.common.results import percentile
 from tests.campaigns.chaos.cluster import ProxiedCluster
-from tests.campaigns.chaos.faults import Disaster, Fault, KillLeader
+from tests.campaigns.chaos.faults import SCRUB_S, Disaster, Fault, KillLeader, SickDisk
 from tests.campaigns.chaos.features.base import Feature, Site
 from tests.campaigns.chaos.features.gateway import Gateway
 from tests.campaigns.chaos.features.jobs import Jobs
@@ -38,6 +40,7 @@ from tests.campaigns.chaos.meter import Meter, Span, longest_gap, slowest
 from tests.campaigns.chaos.report import PLOT, Statistics, details_of, statistics_of
 from tests.campaigns.chaos.schedule import ROUND, Planned, chosen, only_leader_kills, schedule
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, rounds, table, together
+from tests.cluster.programs import hanging_disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, until
 
@@ -48,7 +51,7 @@ WHOLE_S = 40.0
 # Thirty in 20 minutes. If a campaign has fewer, it goes on for up to this share of its time.
 LEADER_KILLS_PER_MINUTE = 1.5
 LONGER_MAX = 0.25
-# A campaign of this length must have had each kind of fault and event. It has time for about two rounds of faults.
+# A campaign of this length must have had each kind of fault and event. It has time for more than one round.
 ALL_KINDS_MINUTES = 10
 LOSS_MAX_S = 2.0  # docs/operate/backups.md promises it
 CONVERGE_S = 60.0
@@ -57,9 +60,11 @@ FINISH_S = 180.0
 # With small limits, the logs and stores take a few megabytes. A store that grows without end is also a fault.
 DISK_BYTES_MAX = 4 * 1024**3
 _LOOK_S = 0.05
+_ALARMS_LOOK_S = 0.5
 # With small limits, logs are cut, stores flushed and snapshots sent all the time.
 MAINS = {"small": "tests.cluster.programs.small_limits", "product": COMMAND}
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
+SCRUBS = "a scrub compares the replicas"
 KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
 
 
@@ -122,7 +127,10 @@ class Chaos(Campaign[Options]):
         if options.without:
             main = command = "tests.campaigns.chaos.without"
             environment = {"WITHOUT": options.without}
-        cluster = ProxiedCluster(self.path, options.nodes, seed=options.seed, main=main, environment=environment)
+        cluster = ProxiedCluster(
+            self.path, options.nodes, seed=options.seed, main=hanging_disk.MAIN,
+            arguments=("--scrub-interval", f"{SCRUB_S:g}"), environment={**environment, "KVSTORE_TEST_MAIN": main},
+        )  # fmt: skip
         site = Site(
             self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.happened
         )
@@ -136,15 +144,17 @@ class Chaos(Campaign[Options]):
             try:
                 await load.start()
                 with checking("a fault could not be completed"):
-                    await together(self._faults(cluster, load), beside=(self._watch(cluster), _failure_of(load)))
+                    watches = (self._watch(cluster), self._watch_alarms(cluster), _failure_of(load))
+                    await together(self._faults(cluster, load), beside=watches)
                 self.lasted_s = self.now()
-                await self._end(cluster, load)
+                await together(self._end(cluster, load), beside=[self._watch_alarms(cluster)])
             except Violation as violation:
                 raise Violation(violation.rule, violation.message + self._during()) from violation
             finally:
                 self.lasted_s = self.lasted_s or self.now()
                 self.longest_lag_s = load.longest_lag_s
                 self.judged = dict(load.judged)
+                self.happened[SCRUBS] = cluster.compared_scrubs()
                 await load.close()
 
     def _features(self, site: Site) -> dict[Feature, Iterator[str]]:
@@ -262,6 +272,17 @@ class Chaos(Campaign[Options]):
                     )
             await asyncio.sleep(_LOOK_S)
 
+    async def _watch_alarms(self, cluster: ProxiedCluster) -> None:
+        """Check that no scrub finds different replicas, and that only the node that a fault has damaged says so."""
+        while True:
+            before = self._fault
+            alarms = await cluster.alarms()
+            expected = {alarm for fault in (before, self._fault) if fault for alarm in fault.expected_alarms}
+            for alarm in alarms - expected:
+                if alarm.startswith(("replicas_differ", "state_damaged")):
+                    raise Violation("damage does not spread", f"a node has the alarm {alarm}")
+            await asyncio.sleep(_ALARMS_LOOK_S)
+
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
@@ -291,6 +312,7 @@ class Chaos(Campaign[Options]):
         if self._plan is None and self.options.minutes >= ALL_KINDS_MINUTES:
             missing = "; ".join(self._missing)
             found.append(Promise("each kind of fault and event happens", f"missing: {missing or 'none'}", not missing))
+            found.append(Promise(SCRUBS, f"{self.happened[SCRUBS]} times", self.happened[SCRUBS] > 0))
         if self._plan is None and self.losses_s:
             text, lost_s = f"with all nodes, at most {LOSS_MAX_S:g} s of writes are lost", max(self.losses_s)
             found.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
@@ -323,6 +345,7 @@ async def _failure_of(load: Load) -> None:
 LEADER_KILL_P95_S, LEADER_KILL_MAX_S = 1.5, 3.0
 # With fewer kills, the p95 would simply be the maximum.
 KILLS_FOR_P95 = 20
+SICK_DISK_MAX_S = 5.0
 
 
 def promises(spans: Sequence[Span], options: Options) -> list[Promise]:
@@ -338,4 +361,8 @@ def promises(spans: Sequence[Span], options: Options) -> list[Promise]:
     if times:
         text = f"no unavailability after a leader kill over {LEADER_KILL_MAX_S:g} s"
         found.append(Promise(text, f"longest {times[-1]:.2f} s", times[-1] <= LEADER_KILL_MAX_S))
+    sick = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, SickDisk)}
+    if gaps := [span.unavailable_s for span in spans if span.kind in sick]:
+        text = f"writes resume within {SICK_DISK_MAX_S:g} s when a disk hangs or is damaged"
+        found.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= SICK_DISK_MAX_S))
     return found

@@ -13,8 +13,10 @@ import asyncio
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import signal
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
@@ -112,7 +114,7 @@ class ProxiedCluster(Cluster):
         node = self.nodes[name]
         arguments = [
             "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", through, "--timeout", "10",
-            *self._where(name),
+            *self._where(name), *self.arguments,
         ]  # fmt: skip
         node.run(self._main, arguments, self._environment)
         return node
@@ -206,6 +208,11 @@ class ProxiedCluster(Cluster):
             (self.path / f"{name}.copy").rename(node.data_dir)
             self.start(name)
 
+    def compared_scrubs(self) -> int:
+        """Return how many scrubs at least two of the present nodes have completed at the same entry."""
+        scrubs = Counter(index for node in self.nodes.values() for index in set(_SCRUBBED.findall(node.log())))
+        return sum(nodes > 1 for nodes in scrubs.values())
+
     def disk_bytes(self) -> int:
         """Return the present size of the nodes' directories."""
         size_bytes = 0
@@ -220,6 +227,7 @@ class ProxiedCluster(Cluster):
 # An entry holds all requests that arrived while the last one was on its way. This many are much
 # less than a second's work.
 _CAUGHT_UP_ENTRIES = 200
+_SCRUBBED = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
 
 
 def port_of(address: str) -> int:

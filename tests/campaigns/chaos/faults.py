@@ -22,12 +22,19 @@ from tests.campaigns.chaos.features.observer import newest_revision
 from tests.campaigns.chaos.features.restores import Restores
 from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule
+from tests.campaigns.runner import checking
+from tests.cluster.programs.hanging_disk import IN_A_THREAD, ON_THE_LOOP, Disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
+from tests.support.rig.damage import TableDamage
 
 # A learner of a store of a few megabytes catches up within a second or two, or later on a busy machine.
 JOIN_S = 30.0
 COMMAND_TIMEOUT_S = 20
+# Instead of a day, so that scrubs overlap all kinds of fault. Shorter intervals would keep the nodes busy with hashing.
+SCRUB_S = 15.0
+# The leader reports a follower after 5 s without progress. It may have to be elected first.
+STALL_ALARM_S = 15.0
 
 
 class Fault(ABC):
@@ -49,6 +56,8 @@ class Fault(ABC):
         self.may_end: set[str] = set()
         """Nodes whose processes may end by themselves during this fault. If another process
         ends, that is a violation."""
+        self.expected_alarms: set[str] = set()
+        """Alarms that are a violation at any other time."""
 
     @property
     def nodes(self) -> list[str]:
@@ -389,6 +398,106 @@ class FollowerDiskFull(_FullDisk):
 
     def victim(self) -> str:
         return self.chance.choice(self.followers)
+
+
+class SickDisk(Fault):
+    """The disk of one node hangs or is damaged. The campaign promises that writes resume soon on the other nodes."""
+
+    def victim(self) -> str:
+        return self.leader
+
+
+class _HungDisk(SickDisk):
+    """No sync of the node returns until the fault ends. An alarm must name the node meanwhile, and end afterwards."""
+
+    where: ClassVar[str] = ON_THE_LOOP
+    """A sudden hang blocks the event loop. After slow syncs it blocks a thread, and heartbeats continue."""
+
+    async def begin(self) -> None:
+        self.name = self.victim()
+        self.disk = Disk(self.cluster.nodes[self.name].data_dir)
+        await self._until_alarm(is_on=False)
+        self.strike(self.name)
+        self.note += f", {await self.disk.hang(self.where)}"
+
+    async def end(self) -> None:
+        await self._until_alarm(is_on=True)
+        self.disk.recover()
+        await self._until_alarm(is_on=False)
+
+    async def _until_alarm(self, *, is_on: bool) -> None:
+        async def is_as_expected() -> bool:
+            return await self.cluster.is_reported_as_stalled(self.name) == is_on
+
+        with checking("an alarm names a node while its disk hangs"):
+            await until(is_as_expected, STALL_ALARM_S, f"{'an' if is_on else 'no'} alarm names {self.name}", 0.1)
+
+
+class LeaderDiskHangs(_HungDisk):
+    kind = "the leader's disk hangs"
+
+
+class LeaderDiskSlowsAndHangs(_HungDisk):
+    kind = "the leader's disk slows down and hangs"
+    where = IN_A_THREAD
+
+
+class FollowerDiskHangs(_HungDisk):
+    kind = "a follower's disk hangs"
+
+    def victim(self) -> str:
+        return self.chance.choice(self.followers)
+
+
+class FollowerDiskSlowsAndHangs(_HungDisk):
+    kind = "a follower's disk slows down and hangs"
+    where = IN_A_THREAD
+
+    def victim(self) -> str:
+        return self.chance.choice(self.followers)
+
+
+class _BitFlip(SickDisk):
+    """A bit flips in a table file. The node must find that, raise an alarm and repair itself."""
+
+    within_s = 240.0  # it may wait for several scrubs, and then for the repair
+
+    async def begin(self) -> None:
+        self.name = self.victim()
+        self.damage = TableDamage(self.cluster, self.name, self.chance, SCRUB_S)
+        self.expected_alarms = {f"state_damaged:{self.name}"}
+        self.strike(self.name)
+        await self.damage.flip()
+
+    async def end(self) -> None:
+        with checking("a damaged node repairs itself"):
+            await self.damage.repaired()
+        self.note += f", found after flip {self.damage.flips}"
+
+
+class LeaderBitFlip(_BitFlip):
+    kind = "a bit flips on the leader's disk"
+
+
+class FollowerBitFlip(_BitFlip):
+    kind = "a bit flips on a follower's disk"
+
+    def victim(self) -> str:
+        return self.chance.choice(self.followers)
+
+
+class BitFlipAndRestart(_BitFlip):
+    """The node has nothing cached after the restart, and may be unable to open its state."""
+
+    kind = "a bit flips on a disk, and its node restarts"
+
+    def victim(self) -> str:
+        return self.chance.choice(self.nodes)
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.cluster.kill(self.name)
+        self.cluster.start(self.name)
 
 
 # --- members ----------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from kvstore.cli import main as command
 from kvstore.raft import flush
 from kvstore.raft import node as raft_node
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.snapshot import repair
 from kvstore.state import machine, sessions
 
 FLUSH_REQUESTS = 150
@@ -36,6 +37,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _replace(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _replace(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _replace(raft_node, "Wal", SmallWal)
+    _replace(repair, "Wal", SmallWal)
     _replace(sessions, "_UNWRITTEN_ENTRIES_MAX", UNWRITTEN_ENTRIES)
     _replace(sessions, "_TRIM_ENTRIES", UNWRITTEN_ENTRIES)
 

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.chaos.campaign import KINDS, Chaos, Options, promises
-from tests.campaigns.chaos.faults import Fault, KillLeader, ResetClients
+from tests.campaigns.chaos.campaign import KINDS, SCRUBS, Chaos, Options, promises
+from tests.campaigns.chaos.faults import Fault, KillLeader, LeaderBitFlip, LeaderDiskHangs, ResetClients
 from tests.campaigns.chaos.meter import Span
 from tests.campaigns.chaos.schedule import ROUND, plan
+from tests.support.patience import until
 
 
 def kills(*unavailable_s: float) -> list[Span]:
@@ -38,10 +39,17 @@ def test_slow_or_few_recoveries_break_the_promises(unavailable_s: list[float], b
     assert broken in text
 
 
+@pytest.mark.parametrize("fault", [LeaderDiskHangs, LeaderBitFlip])
+@pytest.mark.parametrize(("gap_s", "kept"), [(4.9, True), (5.1, False)])
+def test_writes_must_resume_soon_beside_a_sick_disk(fault: type[Fault], gap_s: float, kept: bool) -> None:
+    span = Span(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
+    assert [promise.kept for promise in promises([span], Options(only="disk"))] == [kept]
+
+
 def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_path: Path) -> None:
     campaign = Chaos(Options(minutes=10), tmp_path)
     campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
-    campaign.happened.update(KINDS)
+    campaign.happened.update([*KINDS, SCRUBS])
     assert campaign.is_good
     campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
@@ -77,6 +85,25 @@ class _Murder(KillLeader):
         process.kill()
 
     async def end(self) -> None: ...
+
+
+class _UnannouncedBitFlip(LeaderBitFlip):
+    """Damages a node without telling the campaign, like damage that spreads from another node."""
+
+    async def begin(self) -> None:
+        await super().begin()
+        self.expected_alarms.clear()
+
+    async def end(self) -> None:
+        await self.damage.found()
+        await until(lambda: False)  # the campaign must end this
+
+
+async def test_damage_that_no_fault_has_caused_is_a_violation(tmp_path: Path) -> None:
+    campaign = Chaos(Options(workers=0), tmp_path, plan=plan((_UnannouncedBitFlip, 0.0)))
+    await campaign.run()
+    (violation,) = campaign.violations
+    assert violation.rule == "damage does not spread"
 
 
 async def test_a_process_that_ends_by_itself_is_a_violation(tmp_path: Path) -> None:

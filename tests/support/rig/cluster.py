@@ -277,6 +277,15 @@ class Cluster:
         response = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
         return response.status if isinstance(response, codec.StatusAnswer) else None
 
+    async def alarms(self) -> set[str]:
+        """Return the alarms of all nodes that respond."""
+        statuses = await asyncio.gather(*(self.status(name) for name in self.nodes))
+        return {alarm for status in statuses if status is not None for alarm in status.alarms}
+
+    async def is_reported_as_stalled(self, name: str) -> bool:
+        """Return whether an alarm names this node: its own, or the leader's if the node cannot respond."""
+        return bool({f"disk_stalled:{name}", f"follower_stalled:{name}"} & await self.alarms())
+
     async def leader(self, within_s: float = PATIENCE_S, *, other_than: str = "") -> str:
         """Return the name of the leader on which a majority of the running nodes agrees."""
         found = ""

@@ -1,0 +1,104 @@
+"""Flips bits in the RocksDB table files of a real node, and follows its repair."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from contextlib import suppress
+from random import Random
+
+from tests.support.rig.cluster import Cluster, until
+
+# A repair fetches a snapshot of a few megabytes, which takes a second or two on an idle machine.
+_REPAIR_S = 40.0
+_ALARM_S = 10.0
+_POLL_S = 0.05
+
+
+class TableDamage:
+    """Damage to one node, which must be under load and scrub every `scrub_s` seconds. Call `flip`, then `repaired`."""
+
+    def __init__(self, cluster: Cluster, name: str, chance: Random, scrub_s: float) -> None:
+        self._cluster = cluster
+        self._name = name
+        self._chance = chance
+        self._directory = cluster.nodes[name].data_dir / "state"
+        self._found_within_s = 2 * scrub_s + 10  # one scrub may just have passed the file, and a scrub takes time
+        self.flips = 0
+
+    async def flip(self) -> None:
+        """Flip a bit anywhere in a table file. Waits until the node has one."""
+
+        async def is_flipped() -> bool:
+            return self._flip(in_records=False)
+
+        await until(is_flipped, self._found_within_s, f"{self._name} has a table file", _POLL_S)
+
+    async def repaired(self) -> None:
+        """Wait until the node has found the damage, raised its alarm and repaired itself. Then delete the damaged
+        files as an operator does, and wait until the alarm is off. Raises AssertionError."""
+        name, alarm = self._name, f"state_damaged:{self._name}"
+
+        async def has_alarm() -> bool:
+            return alarm in await self._cluster.alarms()
+
+        async def is_repaired() -> bool:
+            if not any(self._directory.glob("damaged-*")):
+                return False
+            status = await self._cluster.status(name)
+            return status is not None and status.role in ("follower", "leader")
+
+        async def is_quiet() -> bool:
+            status = await self._cluster.status(name)
+            return status is not None and alarm not in status.alarms
+
+        await self.found()
+        await until(is_repaired, _REPAIR_S, f"{name} repairs itself", _POLL_S)
+        await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
+        kept = list(self._directory.glob("damaged-*"))
+        assert len(kept) == 1, f"{name} was damaged once, but keeps {kept}"
+        assert any(kept[0].rglob("*.sst")), f"{name} has not kept its damaged table files in {kept[0]}"
+        shutil.rmtree(kept[0])
+        await until(is_quiet, _ALARM_S, f"{alarm} ends after the damaged files are deleted", _POLL_S)
+
+    async def found(self) -> None:
+        """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
+
+        A flip is harmless if its file is deleted unread, for example by a compaction that had already passed it. The
+        first flip may also hit bytes that nobody reads, such as the padding of the footer. All later ones hit records.
+        """
+        is_in_records = False
+        while not self._is_noticed():
+            is_overdue = time.monotonic() - self._flipped_at > self._found_within_s
+            assert not (is_overdue and is_in_records), (
+                f"{self._name} has not noticed a flipped bit in {self._table} within {self._found_within_s:g} s"
+            )
+            if (is_overdue or not self._table.exists()) and self._flip(in_records=True):
+                is_in_records = True
+            await asyncio.sleep(_POLL_S)
+
+    def _is_noticed(self) -> bool:
+        return any(name.startswith(("DAMAGED", "damaged-")) for name in os.listdir(self._directory))
+
+    def _flip(self, *, in_records: bool) -> bool:
+        """Flip one bit in the current state. Returns False if it has no table file, or is known to be damaged."""
+        try:
+            current = (self._directory / "CURRENT").read_text().split()[0]
+        except FileNotFoundError:  # a repair has just moved it
+            return False
+        tables = sorted((self._directory / current).glob("*.sst"))
+        if not tables or self._is_noticed():  # checked after reading CURRENT, so a repaired state is never hit
+            return False
+        table = self._chance.choice(tables)
+        with suppress(FileNotFoundError), table.open("r+b", buffering=0) as file:  # a compaction may have deleted it
+            if size_bytes := os.fstat(file.fileno()).st_size:
+                # The records come first, and make up far more than a tenth of a table that was written under load.
+                offset = self._chance.randrange(1 + size_bytes // 10 if in_records else size_bytes)
+                (byte,) = os.pread(file.fileno(), 1, offset)
+                os.pwrite(file.fileno(), bytes([byte ^ 1 << self._chance.randrange(8)]), offset)
+                self._table, self._flipped_at = table, time.monotonic()
+                self.flips += 1
+                return True
+        return False
