@@ -10,7 +10,7 @@ from demo import sandbox
 from services.shared.emails.writing import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.runner import together
-from tests.support.rig.cluster import Cluster, free_ports
+from tests.support.rig.cluster import COMMAND, Cluster, Main, free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
 # The names of the processes of each service.
@@ -26,6 +26,7 @@ async def open_shop(
     seed: int,
     rates: dict[str, float],
     shares_cluster: bool = False,
+    node_main: Main = COMMAND,
     email_url: str = "",
     more_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
@@ -35,7 +36,7 @@ async def open_shop(
     paths = {service: path / service for service in Service}  # each service remembers its cluster there
     for directory in paths.values():
         directory.mkdir()
-    clusters = {service: Cluster(paths[service]) for service in Service}
+    clusters = {service: Cluster(paths[service], main=node_main) for service in Service}
     if shares_cluster:
         clusters[Service.USERS] = clusters[Service.ORDERS]
     async with AsyncExitStack() as stack:

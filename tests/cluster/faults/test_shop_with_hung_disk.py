@@ -1,0 +1,83 @@
+"""A shop on three nodes whose leader's disk hangs. `make chaos` measures how soon writes resume."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from demo.shoppers.command import staff_of
+from demo.shoppers.simulation import Options, Simulation
+from kvstore import Client, Put
+from kvstore.client.coordination.lock import LOCK_TTL_S
+from services.shared.store.owners import Service
+from tests.campaigns.chaos_shop.shop import open_shop
+from tests.campaigns.runner import together
+from tests.cluster.programs import hanging_disk
+from tests.support import patience
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import Cluster, until
+from tests.support.rig.shop import SANDBOX_BOOKS, command, sandbox_variables
+
+SALES = 5
+
+
+async def sell(simulation: Simulation) -> None:
+    """Wait until some orders that do not exist yet are placed and paid."""
+    orders = simulation.ledger.orders
+    earlier = set(orders)
+    await patience.until(lambda: sum(orders[new].captured > 0 for new in orders.keys() - earlier) >= SALES)
+
+
+async def outlast_a_lock(kv: Client) -> None:
+    """Wait until a lock that nobody renews would have expired."""
+
+    async def has_expired() -> bool:
+        return await kv.get(b"hourglass") is None
+
+    await kv.put(b"hourglass", b"", ttl=LOCK_TTL_S)
+    await until(has_expired, PATIENCE_S, "the key expires", poll_s=0.2)
+
+
+async def hang_the_leader(cluster: Cluster, simulation: Simulation, where: str) -> None:
+    async with cluster.client() as kv, kv.lock("reports") as lock:
+        await sell(simulation)
+        leader = await cluster.leader()
+        disk = hanging_disk.Disk(cluster.nodes[leader].data_dir)
+        await disk.hang(where)
+        await sell(simulation)
+        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"an alarm names {leader}")
+        await outlast_a_lock(kv)
+        await sell(simulation)
+        assert not lock.lost
+        assert (await kv.txn(compare=[lock.held], success=[Put(b"report", b"")])).succeeded
+        disk.recover()
+        await sell(simulation)
+    simulation.close()
+
+
+@pytest.mark.parametrize("where", [hanging_disk.IN_A_THREAD, hanging_disk.ON_THE_LOOP])
+async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_path: Path, where: str) -> None:
+    """If the sync hangs in a thread, the leader still sends heartbeats, so it has to step aside by itself."""
+    async with open_shop(
+        tmp_path, pay_within_minutes=10, seed=1, rates={}, shares_cluster=True, node_main=hanging_disk.MAIN
+    ) as shop:
+        cluster = shop.clusters[Service.ORDERS]
+        options = Options(
+            users_urls=[shop.url("users")], orders_urls=[shop.url("orders 1"), shop.url("orders 2")],
+            shoppers=8, accounts=4, hot_products=4, patience_s=5.0,
+        )  # fmt: skip
+        async with Simulation.open(options, await staff_of(cluster.endpoints)) as simulation:
+            await together(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
+            await simulation.read_back()
+        assert not simulation.tally.stories
+        code, output = await command(
+            "audit", "--json", "--declined-cards=1000", "--endpoints", cluster.endpoints, SANDBOX_BOOKS,
+            **sandbox_variables(shop.url("psp")),
+        )  # fmt: skip
+        assert code == 0, output
+        assert json.loads(output)["checked"]["orders"] >= len(simulation.ledger.orders)
+        assert (shop.fallen(), shop.outcries()) == ([], [])
+        await cluster.converged()
