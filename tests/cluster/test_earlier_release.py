@@ -142,7 +142,11 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
     async with cluster.client() as kv:
         await kv.put("e", "e")
         assert await keys_of(kv) == [b"a", b"b", b"c", b"d", b"e"]
-        assert (await kv.status()).cluster_version == versions.VERSION
+
+        async def is_raised() -> bool:
+            return (await kv.status()).cluster_version == versions.VERSION
+
+        await until(is_raised, PATIENCE_S, "the cluster version is raised")
     await cluster.converged()
     assert "installing a snapshot" in cluster.nodes["n3"].log()
     assert (await run_command("verify", "--endpoints", cluster.endpoints))[0] == 0

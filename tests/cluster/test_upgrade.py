@@ -1,10 +1,13 @@
-"""A rolling upgrade to the next cluster version, which `programs/next_version.py` pretends."""
+"""Rolling upgrades: to the next cluster version, which `programs/next_version.py` pretends, and from the real code of
+2.0.0, which `make verify NAME=upgrade` provides in the directory that KVSTORE_2_0_0 names."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -16,9 +19,13 @@ from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, Cluster, run_command, until
+from tests.support.rig.damage import TableDamage
 
 NEXT = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
+RELEASE = os.environ.get("KVSTORE_2_0_0", "")
+RELEASE_VERSION = 13
+SCRUB_S = 1
 WRITERS = 4
 # Between two writes. Without it, the writers take all cores.
 REST_S = length(short=0.01, long=0.0)
@@ -49,6 +56,59 @@ class MixedCluster(Cluster):
             return look is not None and look.applied_index >= commit
 
         await until(applied, PATIENCE_S, f"{name} has caught up")
+
+
+class ReleaseCluster(MixedCluster):
+    """A cluster that begins with 2.0.0, and whose new nodes run this program. All nodes keep only a short log. The new
+    ones scrub all the time, so they have messages to send that 2.0.0 cannot read."""
+
+    def start(self, name: str) -> None:
+        main, arguments = "tests.cluster.programs.small_limits", self.serve_arguments(name)
+        if name in self.new:
+            self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_S}"], {})
+        else:
+            self.nodes[name].run(main, arguments, {}, Path(RELEASE))
+
+    async def make_leader(self, kv: Client, name: str) -> None:
+        async def leads() -> bool:
+            try:
+                await kv.transfer_leader(name)
+            except Unavailable as error:
+                if error.code != "transfer_failed":  # it leads already, or the machine is too busy
+                    raise
+            return await self.leader() == name
+
+        await until(leads, PATIENCE_S, f"{name} leads")
+
+    async def restart_from_snapshot(self, kv: Client, name: str, *, new: bool, sender: str) -> None:
+        """Restart a node after `sender` has dropped the entries that it needs."""
+
+        async def is_installed() -> bool:
+            await self.make_leader(kv, sender)
+            assert self.stop(name) == 0
+            for _ in range(40):  # several times the length of the log, and several flushes
+                await asyncio.gather(*(kv.put(b"ballast/%d" % key, bytes(1000)) for key in range(20)))
+            logged = len(self.nodes[name].log())
+            (self.new.add if new else self.new.discard)(name)
+            self.start(name)
+            await self.converging(name)
+            lines = self.nodes[name].log()[logged:].splitlines()
+            return any("installing a snapshot" in line and sender in line for line in lines)
+
+        # A busy machine may elect another leader meanwhile.
+        await until(is_installed, PATIENCE_S, f"{name} installs a snapshot from {sender}")
+
+
+async def cluster_versions(cluster: Cluster) -> set[int]:
+    statuses = [await cluster.status(name, timeout_s=PATIENCE_S) for name in cluster.nodes]
+    return {status.cluster_version if status else 0 for status in statuses}
+
+
+async def until_version(cluster: Cluster, version: int) -> None:
+    async def is_reached() -> bool:
+        return await cluster_versions(cluster) == {version}
+
+    await until(is_reached, PATIENCE_S, f"all nodes are at cluster version {version}")
 
 
 class Load:
@@ -102,16 +162,9 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
         await new_requests_wait(kv)
-        look = await cluster.status(first)
-        assert look is not None
-        assert look.cluster_version == versions.OLDEST
+        await until_version(cluster, versions.VERSION)
         await cluster.restart_as(third, new=True)
-
-        async def raised() -> bool:
-            looks = [await cluster.status(name) for name in cluster.nodes]
-            return all(look is not None and look.cluster_version == NEXT_VERSION for look in looks)
-
-        await until(raised, PATIENCE_S, "the cluster's version is raised")
+        await until_version(cluster, NEXT_VERSION)
         await kv.certificates_revoke("gone", 1)
         await patience.until(lambda: len(load.acknowledged) > 100)
         await load.stop()
@@ -127,19 +180,49 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await kv.put(b"on", b"")
 
 
-async def alone_at_the_new_version(cluster: Cluster) -> None:
-    async def raised() -> bool:
-        look = await cluster.status("n1")
-        return look is not None and look.cluster_version == NEXT_VERSION
+@pytest.mark.skipif(not RELEASE, reason="`make verify NAME=upgrade` runs it")
+async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
+    async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
+        load = Load(kv)
+        await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")  # from old to new
+        await cluster.restart_as("n2", new=True)
+        await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")  # from new to old
 
-    await until(raised, PATIENCE_S, "the cluster's version is raised")
+        damage = TableDamage(cluster, "n2", Random(1), SCRUB_S)
+        await damage.flip()
+        await damage.repaired()  # although n3 knows nothing of repairs
+
+        # While n3 is old, a node can go back with the files that this program has written, and lead.
+        await cluster.restart_as("n1", new=False)
+        await cluster.restart_from_snapshot(kv, "n2", new=True, sender="n1")
+        await cluster.restart_as("n1", new=True)
+        await cluster.make_leader(kv, "n1")
+        assert await cluster_versions(cluster) == {RELEASE_VERSION}  # it never falls, so it has not risen before
+
+        await cluster.restart_as("n3", new=True)
+        await until_version(cluster, versions.VERSION)
+        written = len(load.acknowledged)
+        await patience.until(lambda: len(load.acknowledged) > written + 100)
+        await load.stop()
+        await load.check()
+        await cluster.converged()
+        assert not await cluster.alarms()
+        for node in cluster.nodes.values():
+            for complaint in ("malformed", "replicas_differ", "Traceback"):
+                assert complaint not in node.log()
+
+        assert cluster.stop("n1") == 0
+        cluster.new.discard("n1")
+        cluster.start("n1")
+        assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
+        assert "data_format_newer" in cluster.nodes["n1"].log()
 
 
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
     """Otherwise it would get a vote and stop at the next write. A cluster that has grown from one node
     would then have no quorum."""
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
-        await alone_at_the_new_version(cluster)
+        await until_version(cluster, NEXT_VERSION)
         cluster._main = COMMAND
         node = cluster.join("n2")
         assert await asyncio.to_thread(node.reap) == 5
@@ -150,7 +233,7 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
 
 async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster:
-        await alone_at_the_new_version(cluster)
+        await until_version(cluster, NEXT_VERSION)
         cluster.kill("n1")  # its state on the disk is older
         cluster._main = COMMAND
         cluster.start("n1")
@@ -160,7 +243,7 @@ async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: 
         cluster._main = NEXT
         cluster.start("n1")
         await cluster.leader()
-        await alone_at_the_new_version(cluster)
+        await until_version(cluster, NEXT_VERSION)
 
 
 async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path) -> None:
@@ -182,5 +265,4 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
     async with cluster, cluster.client() as kv:
         await kv.put(b"on", b"")
         await cluster.converged()
-        looks = [await cluster.status(name) for name in cluster.nodes]
-        assert [look and look.cluster_version for look in looks] == [versions.OLDEST] * 3
+        await until_version(cluster, versions.VERSION)

@@ -51,10 +51,12 @@ GROUPS: Final = {
     "store": (
         Campaign(
             "upgrade",
-            "rm -rf build/previous && mkdir -p build/previous"
-            " && git archive ec833804 kvstore services | tar -x -C build/previous"
-            f' && KVSTORE_PREVIOUS="$PWD/build/previous" {_PYTEST} tests/cluster/test_earlier_release.py',
-            2,
+            "rm -rf build/previous && mkdir -p build/previous/1.0.0 build/previous/2.0.0"
+            " && git archive ec833804 kvstore services | tar -x -C build/previous/1.0.0"
+            " && git archive 8a969bc6 kvstore tests | tar -x -C build/previous/2.0.0"
+            ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
+            f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py",
+            4,
         ),
         Campaign(
             "watches", f"WATCHES={{size}} {_PYTEST} tests/cluster/clients/test_many_watches.py", 2, 10_000, "watches"
