@@ -102,7 +102,7 @@ def health(output: str, connection: Connection) -> int:
     lines = [f"not healthy: {why_not}" if why_not else f"healthy: {_who_responds(nodes)}"]
     lines += [f"alarm {alarm}: {alarms.ADVICE[alarm.partition(':')[0]]}" for alarm in raised]
     result = {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes), "alarms": _alarms(nodes)}
-    print_result(output, result, "\n".join(lines))
+    print_result(output, result, *lines)
     return UNAVAILABLE if why_not else 0
 
 

@@ -188,12 +188,13 @@ def print_json(document: Any, *, on_one_line: bool = False) -> None:
     _print(_NOT_ASCII_TEXT.sub(escaped, text))
 
 
-def print_result(output: str, document: Any, text: str) -> None:
+def print_result(output: str, document: Any, *lines: str) -> None:
     """Print a result in the form that --output asks for."""
     if output == "json":
         print_json(document)
     else:
-        say(text)
+        for line in lines:
+            say(line)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:

@@ -1,0 +1,63 @@
+"""Real nodes whose disks hang while they keep responding, and what `kvstore health` says about them."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from kvstore import Client, KvError
+from tests.cluster.programs.hanging_disk import IN_A_THREAD, MAIN, Disk
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import Cluster, run_command, until
+
+UNAVAILABLE = 3
+
+
+@asynccontextmanager
+async def writing(client: Client) -> AsyncIterator[None]:
+    async def write() -> None:
+        for number in itertools.count():
+            with suppress(KvError):  # the test takes the quorum away
+                await client.put(b"counter", b"%d" % number)
+            await asyncio.sleep(0.01)  # leaves the cores to the nodes
+
+    task = asyncio.create_task(write())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def health(cluster: Cluster, timeout_s: float = PATIENCE_S) -> tuple[int, str]:
+    code, output, _ = await run_command("health", "--endpoints", cluster.endpoints, "--timeout", f"{timeout_s:g}")
+    return code, output
+
+
+async def test_health_names_a_leader_whose_disk_hangs_and_another_node_commits(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, writing(client):
+        leader = await cluster.leader()
+        disk = Disk(cluster.nodes[leader].data_dir)
+        await disk.hang(IN_A_THREAD)
+        await cluster.leader(other_than=leader)
+        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"an alarm names {leader}")
+        code, output = await health(cluster)
+        assert code == 0, output
+        assert re.search(rf"^alarm (disk|follower)_stalled:{leader}: ", output, re.MULTILINE), output
+        disk.recover()
+
+
+async def test_health_fails_if_all_nodes_respond_but_no_write_commits(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, writing(client):
+        leader = await cluster.leader()
+        disks = [Disk(node.data_dir) for name, node in cluster.nodes.items() if name != leader]
+        await asyncio.gather(*(disk.hang(IN_A_THREAD) for disk in disks))
+        code, output = await health(cluster, timeout_s=2)
+        assert (code, output.startswith("not healthy: no write commits")) == (UNAVAILABLE, True), output
+        for disk in disks:
+            disk.recover()
+        assert (await health(cluster))[0] == 0
