@@ -6,7 +6,7 @@ import asyncio
 import dis
 import inspect
 import signal
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from itertools import pairwise
 from typing import Any
@@ -34,7 +34,8 @@ def _is_from_signal(error: BaseException) -> bool:
     frames = [entry.frame for entry in inspect.getinnerframes(error.__traceback__, context=0)]
     for caller, frame in pairwise(frames):  # a signal handler gets the interrupted frame as an argument
         _, varargs, _, values = inspect.getargvalues(frame)
-        if any(value is caller for value in (*values.values(), *values.get(varargs or "", ()))):
+        rest = values.get(varargs or "")  # the function may have assigned something else to that name
+        if any(value is caller for value in (*values.values(), *(rest if type(rest) is tuple else ()))):
             return True
     # Python's default handler has no frame, but its KeyboardInterrupt is the only one without a `raise` statement.
     last = error.__traceback__
@@ -43,6 +44,22 @@ def _is_from_signal(error: BaseException) -> bool:
     is_raised = last.tb_frame.f_code.co_code[last.tb_lasti :].startswith(bytes([dis.opmap["RAISE_VARARGS"]]))
     is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     return isinstance(error, KeyboardInterrupt) and is_default and not is_raised
+
+
+async def in_own_task(call: Callable[[], Awaitable[object]]) -> None:
+    """Run `call`, and raise what it raises. If it cancels its own task, `is_failure` can tell that from a stop."""
+
+    async def exit_of_call() -> BaseException | None:
+        try:
+            await call()
+        except (SystemExit, KeyboardInterrupt, GeneratorExit) as error:  # a task must not end with one of these
+            if not is_failure(error):
+                raise
+            return error
+        return None
+
+    if (error := await asyncio.create_task(exit_of_call())) is not None:
+        raise error
 
 
 def contain_exits() -> None:

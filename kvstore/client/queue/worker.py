@@ -37,7 +37,7 @@ from kvstore.client.queue.attempts import (
     affects_all_workers,
 )
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
-from kvstore.client.queue.failures import contain_exits, is_failure
+from kvstore.client.queue.failures import contain_exits, in_own_task, is_failure
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
 from kvstore.client.queue.sigterm import cancelled_by_sigterm
@@ -193,7 +193,10 @@ class Worker:
 
     def describe(self, error: BaseException) -> str:
         """Return the words in which a dead letter describes the last exception of its handler."""
-        return repr(error)
+        try:
+            return repr(error)
+        except Exception:  # the attempt must count even if the exception's own code has a bug
+            return type(error).__name__
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         """Write a line to the logger `kvstore.queue`. `level` is one of the module `logging`."""
@@ -288,7 +291,7 @@ class Worker:
                 raise Park(self.UNKNOWN_KIND, f"this worker has no handler for {job.kind}")
             if run._mark is not None:
                 await run._write_mark(run._mark)
-            await handler(run)
+            await in_own_task(partial(handler, run))
             if not run.is_ended:
                 raise RuntimeError(f"the handler of {job.kind} returned without ending its job")
         except Again as again:

@@ -59,6 +59,34 @@ async def test_it_counts_as_a_failed_attempt(
     assert await count_of(store, DONE) == 1
 
 
+async def cancels_itself(run: JobRun) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.cancel()
+    await asyncio.Event().wait()
+
+
+async def exits_like_a_script(*args: object) -> None:
+    args = object()  # type: ignore[assignment]
+    sys.exit(2 if args else 1)
+
+
+class UnprintableError(Exception):
+    def __repr__(self) -> str:
+        raise AttributeError
+
+
+@pytest.mark.parametrize("handler", [cancels_itself, exits_like_a_script, lambda run: throw(UnprintableError())])
+async def test_an_odd_failure_is_counted_too(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, handler: Any
+) -> None:
+    monkeypatch.setattr(QUEUE, "attempts_max", 1)
+    async with working(store, bad=handler):
+        await store.txn(success=[QUEUE.put("bad", "a")])
+        await all_done(store)
+    assert [one.code for one in await parked_in(store)] == ["internal"]
+
+
 @each_error
 async def test_a_dead_letter_is_written_whatever_also_parked_raises(store: kvstore.Client, make: Any) -> None:
     async def hopeless(run: JobRun) -> None:
