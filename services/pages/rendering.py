@@ -19,6 +19,8 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from aiohttp import web
+from jinja2 import Environment
+from jinja2.runtime import Macro
 from markupsafe import Markup, escape
 from msgspec import Struct
 
@@ -121,15 +123,19 @@ def _personal(visit: Visit, *call: str) -> Markup:
 
 def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
     templates = _templates(visit.reader.language, visit.site.overlay)
+
+    def render_macro(jinja: Environment) -> Markup:
+        macro = vars(jinja.get_template("personal.html").module).get(name)  # a template has chosen the name
+        if not isinstance(macro, Macro):
+            raise TypeError(f"personal.html has no macro {name}")
+        return Markup(macro(visit, *arguments))  # noqa: S704  # a macro has escaped its values
+
     try:
-        part: Markup = templates.render(
-            "personal.html", lambda jinja: getattr(jinja.get_template("personal.html").module, name)(visit, *arguments)
-        )
-    except (AttributeError, TypeError):
+        return templates.render("personal.html", render_macro)
+    except TypeError:
         if not templates.sources:
             raise
         return Markup()  # the overlay's part has failed, which `render` has logged, and we have no such part
-    return part
 
 
 @cache

@@ -23,7 +23,7 @@ import jinja2
 import structlog
 from babel import localedata
 from jinja2 import meta, nodes
-from jinja2.sandbox import SandboxedEnvironment
+from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from services.shared.translations import CATALOGUES, our_texts, parse_catalogue, placeholders
 from services.shared.untrusted_files import open_inside, read_inside
@@ -45,7 +45,7 @@ def overlay_files(folder: Path, on_error: Callable[[OSError], None] | None = Non
         yield from (Path(parent, name).relative_to(folder).as_posix() for name in sorted({*names, *links}))
 
 
-class _Sandbox(SandboxedEnvironment):
+class _Sandbox(ImmutableSandboxedEnvironment):
     """Allows the attributes of plain data, and those that `is_exposed`. Jinja's own sandbox allows every public one,
     such as `read_text` of a path."""
 

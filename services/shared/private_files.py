@@ -20,6 +20,7 @@ import os
 import secrets
 import shlex
 import shutil
+import stat
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -50,14 +51,15 @@ def make_private_directory(path: Path) -> None:
 
 
 def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
-    """Copy a directory. Symbolic links are left out below its path `untrusted`, and followed elsewhere. Only its owner
-    can enter the copy, also while it is written. Raises OSError."""
+    """Copy a directory. Below its path `untrusted`, symbolic links and special files are left out. Elsewhere, links are
+    followed. Only its owner can enter the copy, also while it is written. Raises OSError."""
 
-    def links(parent: str, names: list[str]) -> list[str]:
-        return [x for x in names if Path(parent).is_relative_to(source / untrusted) and Path(parent, x).is_symlink()]
+    def left_out(parent: str, names: list[str]) -> list[str]:
+        checked = names if Path(parent).is_relative_to(source / untrusted) else []
+        return [x for x in checked if stat.S_IFMT(Path(parent, x).lstat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR)]
 
     make_private_directory(target)
-    shutil.copytree(source, target, ignore=links, dirs_exist_ok=True)
+    shutil.copytree(source, target, ignore=left_out, dirs_exist_ok=True)
     target.chmod(0o700)
 
 

@@ -176,7 +176,7 @@ def _check() -> None:
     make_private_directory(_STAGED / "overlay")
     for name in overlay_files(Path("overlay")):
         make_private_directory((copy := _STAGED / "overlay" / name).parent)
-        copy.write_bytes(read_inside(ON_SERVER / "overlay", name))
+        copy.write_bytes(read_inside(ON_SERVER, f"overlay/{name}"))
     for module in Path().glob("*.py"):
         shutil.copy(module, _STAGED)
     _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
@@ -252,13 +252,13 @@ def move(link: Path, target: Path) -> None:
         return
     with locked(source):
         if not target.exists():
-            for name in overlay_files(overlay := source / "overlay"):  # refuse a link while nothing has changed
-                os.close(open_inside(overlay, name))
+            for name in overlay_files(source / "overlay"):  # refuse a link while nothing has changed
+                os.close(open_inside(source, f"overlay/{name}"))
             replace_file(source / MOVED, secrets.token_hex(16).encode())
             _remove(draft := Path(f"{target}.moving"))
             copy_directory(source, draft, untrusted="overlay")
             for name in overlay_files(draft / "overlay"):  # a link may have replaced the file during the copy
-                (draft / "overlay" / name).write_bytes(read_inside(overlay, name))
+                (draft / "overlay" / name).write_bytes(read_inside(source, f"overlay/{name}"))
             if local_backups(source).exists():
                 copy_directory(local_backups(source), local_backups(target))
             os.sync()

@@ -65,6 +65,15 @@ def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant:
     assert not (shop / folder.MOVED).exists()
 
 
+def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: Path) -> None:
+    (shop / "overlay").rename(shop / "old")
+    (shop / "overlay").symlink_to("data")
+    assert CliRunner().invoke(server.main, ["check"]).exit_code == 1
+    assert not (shop.parent / "staged/overlay/key").exists()
+    with pytest.raises(OSError, match="link or a special file"):
+        server.move(shop, shop.parent / "moved")
+
+
 def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
     folder.local_backups(shop).mkdir()
     for link in (shop / "own", shop / "overlay/.hidden", folder.local_backups(shop) / "planted"):

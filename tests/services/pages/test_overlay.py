@@ -189,6 +189,7 @@ async def test_a_page_reaches_no_secret_and_no_file(pages: Pages, tmp_path: Path
         "visit.request.app",
         "visit.request.match_info.apps",
         "plots.math.pi",
+        "wording.STATES.clear()",
     ]
     for attempt in (*attempts, "visit.site"):
         files = {"key": SECRET, f"overlay/{HOME}": f"<html>Reached {{{{ {attempt} }}}}"}
