@@ -171,9 +171,7 @@ async def _why_unusable(client: Client, nodes: Responses) -> str:
     if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
         return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
     # With any other alarm, the cluster still serves. A probe that failed for it would turn a risk into an outage.
-    raised = [one for one in _alarms(nodes) if one.startswith(("quota", alarms.TOO_SLOW, alarms.SNAPSHOT_FAILED))]
-    what = "it accepts no writes that need space" if "quota" in raised else "a node cannot catch up"
-    return f"{what} (alarm: {', '.join(raised)})" if raised else ""
+    return "it accepts no writes that need space (alarm: quota)" if "quota" in _alarms(nodes) else ""
 
 
 def _who_responds(nodes: Responses) -> str:

@@ -50,7 +50,7 @@ from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
-from kvstore.raft.stalls import FLUSH_STALL_S, SYNC_HANG_S, SYNC_STALL_S, SYNCS_PER_FLUSH, Stalls
+from kvstore.raft.stalls import FLUSH_STALL_S, SYNC_HANG_S, SYNC_STALL_S, SYNCS_PER_FLUSH, UNSYNCED_ENTRIES_MAX, Stalls
 from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
@@ -131,7 +131,7 @@ class RaftNode:
         self._clocks = Clocks(config.name)
         self._stalls = Stalls()
         self._check_at = -math.inf  # when to look for stalls and damage next
-        self._stepped_aside_at = -math.inf
+        self._patience = 1  # see `stalls.py`
         self._digests = Digests()
         self._applying = Slices()  # a long entry takes several iterations
         self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
@@ -344,7 +344,7 @@ class RaftNode:
     def _alarms(self) -> tuple[str, ...]:
         now, sync = self._env.clock.monotonic(), self._sync
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
-        is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._is_flush_stalled(now)
+        is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
         return own + self._replicas.alarms
 
@@ -533,27 +533,32 @@ class RaftNode:
     def _check_disks(self, now: float) -> bool:
         """React to damage and to stalls, twice for each heartbeat. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
-        self._elections.sync_s = self._sync.usual_s
+        wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
+        self._elections.sync_s = sync.usual_s
+        if now - sync.slow_at > SYNC_HANG_S and now - sync.began_at < SYNC_STALL_S and flush_delay < 1:
+            self._patience = 1
         if self.machine.damage:
             self._fail(StateDamaged(self.machine.damage))
-        elif now - self._sync.began_at > SYNC_HANG_S and not self._sole_voter:
-            self._fail(DiskHangs(now - self._sync.began_at))
+        elif now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
+            self._fail(DiskHangs(now - sync.began_at))
         elif self._leads:
             held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
             self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, held))
             others = (self._members.voters & self.alive()) - {self.config.name}
-            wal, fastest = self._wal, max(map(self.match_index, others), default=0)
-            is_stalled = self._stalls.is_leader_stalled(now, wal.last_index, wal.durable_index, fastest)
-            # The next leader's flush may hang too, so each flush causes only one transfer.
-            is_stalled |= self._is_flush_stalled(now) and self._flush.began_at > self._stepped_aside_at
-            if is_stalled and others and self.accepting:
-                self._stepped_aside_at = now
+            fastest = max(map(self.match_index, others), default=0)
+            log_delay = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, fastest)
+            if max(log_delay, flush_delay) > self._patience and others and self.accepting:
                 self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
-                self.transfer("", lambda _error: None)  # if it fails, the next check tries again
+                self.transfer("", self._stepped_aside)
         return self._failure is None
 
-    def _is_flush_stalled(self, now: float) -> bool:
-        return now - self._flush.began_at > FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s
+    def _stepped_aside(self, error: KvError | None) -> None:
+        if error is None:  # otherwise the next check tries again
+            self._patience *= 2
+
+    def _flush_delay(self, now: float) -> float:
+        """Return how long the running flush has taken, as a multiple of what is acceptable."""
+        return (now - self._flush.began_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
     def _excuse_silence(self, blocked_at: float) -> None:
         """Give the peers a new timeout, because this node could not listen while a sync blocked its loop."""
@@ -915,6 +920,7 @@ class RaftNode:
                 return
             self._installed_count += 1
             self._reads.fail_all()
+            self._snapshots.cancel_all()  # a follower may be serving a repair
             self._outbox.drop()
             self._build_engine()
             self._apply_members()
@@ -951,6 +957,9 @@ class RaftNode:
         return None
 
     def _fail_storage(self, error: BaseException) -> None:
+        if isinstance(self._failure, DiskHangs):  # the hung sync has returned with an error
+            self._failure = StorageFailure(error)
+            self._log.error("the disk has failed", reason=self._failure.message)
         self._fail(StateDamaged(self.machine.damage) if self.machine.damage else StorageFailure(error))
 
     def _fail(self, failure: KvError) -> None:

@@ -3,6 +3,9 @@
 A slow sync runs in a thread, so a leader whose disk hangs keeps sending heartbeats while nothing commits. It must
 step aside, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares
 itself with the fastest other voter, which writes the same entries at the same time.
+
+Slow disks vary, so a peer may be faster by luck. A node that leads again before its disk has recovered therefore waits
+twice as long as before: its `patience`. This ends a series of useless transfers after a few rounds.
 """
 
 from __future__ import annotations
@@ -19,8 +22,9 @@ SYNC_STALL_S = 1.0
 SLOWER_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
 FLUSH_STALL_S, SYNCS_PER_FLUSH = 10.0, 8
-# A node whose sync takes this long leaves consensus until the sync returns, which bounds its unsynced entries.
-SYNC_HANG_S = 10.0
+# A node leaves consensus until its sync returns, if that takes this long and the others go on without it. This bounds
+# its unsynced entries. A cluster that waits for this node has at most a quarter as many in flight.
+SYNC_HANG_S, UNSYNCED_ENTRIES_MAX = 10.0, 16
 # A follower that is restarting acknowledges entries again within this time.
 FOLLOWER_STALL_S = 5.0
 
@@ -37,11 +41,12 @@ class Stalls:
     """The progress of one leader and its followers. Call both methods about once for each heartbeat."""
 
     def __init__(self) -> None:
-        self._unsynced: deque[_Unsynced] = deque()  # at most one for each call, and `SYNC_HANG_S` limits their age
+        self._unsynced: deque[_Unsynced] = deque()  # at most one for each unsynced entry
         self._progress: dict[str, tuple[int, float]] = {}  # by peer: its last index, and since when it has stood there
 
-    def is_leader_stalled(self, now: float, last_index: int, durable_index: int, peer_index: int) -> bool:
-        """Return whether the leader's log is far slower than another voter's, which is durable up to `peer_index`."""
+    def leader_delay(self, now: float, last_index: int, durable_index: int, peer_index: int) -> float:
+        """Return how long the leader's log has taken, as a multiple of what is acceptable beside another voter's log,
+        which is durable up to `peer_index`."""
         unsynced = self._unsynced
         while unsynced and unsynced[0].index <= durable_index:
             unsynced.popleft()
@@ -50,7 +55,9 @@ class Stalls:
         for entry in unsynced:
             if entry.index <= peer_index:
                 entry.peer_s = min(entry.peer_s, now - entry.appended_at)
-        return any(now - entry.appended_at > max(SYNC_STALL_S, SLOWER_MAX * entry.peer_s) for entry in unsynced)
+        return max(
+            ((now - one.appended_at) / max(SYNC_STALL_S, SLOWER_MAX * one.peer_s) for one in unsynced), default=0
+        )
 
     def stalled_followers(self, now: float, commit_index: int, held: Mapping[str, int]) -> list[str]:
         """Return the followers that lack committed entries and do not catch up. `held` has the last index of each."""

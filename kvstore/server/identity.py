@@ -5,12 +5,15 @@ the node and its cluster. It is written when the cluster is bootstrapped (`raft/
 of the first start of a node that joins. `KEY`, `MEMBERS`, `wal/` and `state/` belong to consensus. If there is a
 `META`, there must also be a log: this node may have acknowledged what was in it. If there is no `META`, there must be
 no data: nobody knows whose it is.
+
+A node with TLS also keeps a copy of the revoked certificates in `REVOKED`, for the time in which its state is damaged.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 
 import google_crc32c
 import msgspec
@@ -32,7 +35,8 @@ ANCESTORS_MAX = 64
 # The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
 UNFINISHED = "unfinished-restore"
 # A first start may have left these before it wrote `META`. File systems make `lost+found`.
-_BEFORE_META = {"LOCK", "META.tmp", "KEY", "KEY.tmp", "MEMBERS", "MEMBERS.tmp", "wal", "state", "lost+found"}
+_BEFORE_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
+_BEFORE_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
 # Consensus reads the new log once more, and then gives it its full size. To read a full segment would take 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
@@ -270,6 +274,17 @@ class DataDirectory:
             self._files.replace(self._meta_path, msgspec.json.encode(meta))
         except OSError as error:
             raise StartupError(f"cannot write {self._meta_path}: {error}") from error
+
+    def revoked(self) -> dict[str, int]:
+        """Return what `save_revoked` has saved; nothing if the file is missing or damaged. Raises OSError."""
+        with suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            return msgspec.json.decode(self._files.read(f"{self.path}/REVOKED"), type=dict[str, int])
+        return {}
+
+    def save_revoked(self, revoked: dict[str, int]) -> None:
+        """Save `Access.revoked` if it has changed. Raises OSError."""
+        if revoked != self.revoked():
+            self._files.replace(f"{self.path}/REVOKED", msgspec.json.encode(revoked))
 
     def close(self) -> None:
         if self._release is not None:

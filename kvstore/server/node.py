@@ -271,12 +271,14 @@ class ServerNode:
             except StartupError as error:
                 if error.code != "state_damaged" or self._stopped:
                     raise
-                inspect = partial(inspect_checkpoint, self._open_storage)
+                inspect = partial(inspect_checkpoint, self._open_storage, is_cancelled=lambda: self._stopped)
                 self.repair = Repair(raft.config, env, data_dir, inspect, self._log, error.message)
             else:
                 self._keeps_damaged_files = bool(self._states.quarantined())
                 return raft
             try:
+                if env.tls is not None and not self._started:
+                    env.tls.trust.set_revoked(self._directory.revoked())
                 await self._open_listeners()
                 await self.repair.run()
             finally:
@@ -334,6 +336,7 @@ class ServerNode:
         self._directory.check(self.options.name, self.options.cluster_id)
         self._raft = await self._start_raft()
         self._assemble()
+        self._applied()  # a repaired state may have ended rights, and no entry need follow it
         self._backpressure(False)
         if not self._stopped:
             self._serve()
@@ -350,6 +353,7 @@ class ServerNode:
         if self.repair is not None:
             self.repair.cancel()
         await self._recovery.stop()
+        self.machine.is_stopping = True
         self._maintenance.stop()
         self._scrub.stop()
         self._watches.stop()
@@ -793,6 +797,10 @@ class ServerNode:
         """Refuse the revoked certificates at all ports, and close their connections."""
         if self._env.tls is not None:
             self._env.tls.trust.set_revoked(self._access.revoked)
+            try:
+                self._directory.save_revoked(self._access.revoked)
+            except OSError as error:  # the next start tries again
+                self._log.error("the copy of the revoked certificates is outdated", error=str(error))
 
     def _failed(self, error: KvError) -> None:
         """Tell the process that consensus has stopped (`on_fatal`). Local reads go on unless the state is damaged.
@@ -808,10 +816,12 @@ class ServerNode:
 
     def _probe_room(self) -> None:
         """Raise OSError while the node still lacks what made it stop. Runs in a thread."""
-        failure = self._raft.failure
-        assert isinstance(failure, StorageFailure)
         if self._raft.is_syncing:
             raise TimeoutError("a sync of the log has not returned")
+        failure = self._raft.failure
+        assert isinstance(failure, StorageFailure)
+        if not failure.lacks:
+            raise OSError(failure.message)
         check_room(self._env.files, self.options.data_dir, failure.room_bytes)
 
     def _gave_up(self, error: KvError) -> None:

@@ -29,7 +29,7 @@ from __future__ import annotations
 import hashlib
 import math
 import zlib
-from collections.abc import Generator, Iterable, Iterator, Set
+from collections.abc import Callable, Generator, Iterable, Iterator, Set
 from contextlib import closing
 from weakref import WeakSet
 
@@ -178,6 +178,7 @@ class Machine:
         "charged_work",
         "extension",
         "is_applying",
+        "is_stopping",
         "paused_read",
         "proposed",
         "scrub",
@@ -193,6 +194,7 @@ class Machine:
         `StorageFailed`.
         """
         self.scrub_ms, self._damage = scrub_ms, ""
+        self.is_stopping = False  # set it to cancel the verification of checkpoints, which may take minutes
         self.scrub: ScrubScan | None = None
         """The scrub that has begun. Its reader sets this to None at the end, and no other begins until then."""
         self._exports: list[Export] = []
@@ -860,7 +862,7 @@ class Machine:
             raise
 
     def inspect(self, path: str) -> Checkpoint:
-        return inspect_checkpoint(self._open_storage, path)
+        return inspect_checkpoint(self._open_storage, path, lambda: self.is_stopping)
 
     def restore(self, path: str) -> None:
         """Replace the whole state by the checkpoint in `path`, which becomes the machine's own directory.
@@ -891,14 +893,14 @@ class Machine:
                 self._stopped += f"; and at the end {error}"
 
 
-def inspect_checkpoint(open_storage: OpenStorage, path: str) -> Checkpoint:
+def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Callable[[], bool]) -> Checkpoint:
     """Read a whole checkpoint, and return its position. May run in a thread.
 
-    Raises `StartupError` if it is damaged or newer, and `StorageFailed`.
+    Raises `StartupError` if it is damaged or newer, and `StorageFailed`, also as soon as `is_cancelled()`.
     """
     with closing(open_storage(path, True)) as storage:
         try:
-            storage.verify()
+            storage.verify(is_cancelled)
             position, members, _ = _read_position(storage, path)
         except StorageFailed as error:
             if storage.damage:

@@ -57,7 +57,7 @@ class StateDamaged(StorageFailure):
 
     def __init__(self, damage: str) -> None:
         self.lacks, self.room_bytes, self.damage = "an intact state", 0, damage
-        Unavailable.__init__(self, f"this node serves nothing until it is repaired: {damage}")
+        Unavailable.__init__(self, f"this node has stopped serving: {damage}")
 
 
 def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> None:

@@ -1,7 +1,7 @@
 """The file `MEMBERS`: a copy of the configuration that the state machine has applied.
 
 A node whose state is damaged needs it to find and authenticate its peers, because the log may have dropped the last
-membership change long ago. An outdated copy is harmless: the node then knows as much as one that was down for a while.
+membership change long ago. With an outdated copy, the node learns newer voters as they connect, as after a restart.
 """
 
 from __future__ import annotations

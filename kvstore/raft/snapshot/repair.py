@@ -11,8 +11,8 @@ Storage" (Alagappan et al., 2018): repair from redundancy, and never forget what
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
-from itertools import cycle
 
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.wal import Wal
@@ -32,8 +32,9 @@ from kvstore.system.timing.countdown import Countdown
 
 # A third damaged state is no accident, and each kept copy takes as much space as the store.
 REPAIRS_MAX = 2
-# The time that a peer has to begin a snapshot before the next peer is asked. A busy peer ignores further requests.
-ASK_EVERY_S = 2.0
+# The time that a peer has to begin a snapshot before the next peer is asked. It doubles, because each request makes a
+# healthy node read all its data. The first value is also how often the peers are reminded of the alarm.
+TURN_MIN_S, TURN_MAX_S = 2.0, 32.0
 
 
 class Repair:
@@ -56,17 +57,17 @@ class Repair:
         saved = SavedMembers(files, data_dir).applied
         known = wal.member_entries, saved.members, (saved.term, saved.index), config.members
         members, at = newest_configuration(*known)
-        sources = sorted(members.voters - {config.name})
-        if not sources or not config.listen_address:
+        if not members.voters - {config.name} or not config.listen_address:
             raise _given_up(damage, "This node knows no other copy, and has discarded nothing: restore a backup")
         self._directory = StateDirectory(files, f"{data_dir}/state")
-        if len(self._directory.quarantined()) >= REPAIRS_MAX:
+        if self._directory.completed_repairs() >= REPAIRS_MAX:
             raise _given_up(
                 damage,
                 f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
                 f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
             )
-        self._sources, self._sender = cycle(sources), ""
+        self._asked = self._sender = ""
+        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
         key = proofs.NodeKey.open(files, env.chance, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, at, *committed_configuration(*known))
@@ -87,7 +88,7 @@ class Repair:
         try:
             await self._transport.start()
             self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
-            self._asking.start(ASK_EVERY_S / 4, self._ask)
+            self._asking.start(TURN_MIN_S / 4, self._ask)
             await self._repaired
         finally:
             self._asking.stop()
@@ -99,14 +100,17 @@ class Repair:
         self._repaired.cancel()
 
     def _ask(self) -> None:
-        self._asking.start(ASK_EVERY_S, self._ask)
-        asked = "" if self._receiver.is_active else next(self._sources)
-        if asked:
-            self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", asking=asked)
-        for peer in sorted(self._roster.voters):  # the others only raise an alarm, because no state reaches that index
-            if self._roster.version_of(peer, "") >= messages.REPAIR_VERSION:
-                min_index = self._first_index if peer == asked else messages.NUMBER_MAX - 1
-                self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, min_index)))
+        self._asking.start(TURN_MIN_S, self._ask)
+        self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", last_asked=self._asked)
+        now, roster = self._env.clock.monotonic(), self._roster
+        peers = [one for one in sorted(roster.voters) if roster.version_of(one, "") >= messages.REPAIR_VERSION]
+        peers, asked = list(filter(self._transport.connected, peers)), ""
+        if peers and now >= self._turn_ends_at and not self._receiver.is_active:
+            asked = self._asked = next((peer for peer in peers if peer > self._asked), peers[0])
+            self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
+        for peer in peers:  # the others only raise an alarm, because no state reaches that index
+            min_index = self._first_index if peer == asked else messages.NUMBER_MAX - 1
+            self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, min_index)))
 
     def _end(self, error: BaseException | None) -> None:
         if not self._repaired.done():
@@ -120,7 +124,7 @@ class Repair:
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
         if self._repaired.done() or has_other_sender or checkpoint.index < self._first_index:
-            return Unavailable("this node cannot use this snapshot for its repair")
+            return Unavailable("this node cannot use this snapshot for its repair", code="closed")  # raises no alarm
         if peer not in self._roster.voters:
             return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
         self._sender = peer
@@ -155,13 +159,17 @@ class Repair:
             self._end(StartupError("this node was removed from the cluster", code="removed_from_cluster"))
 
     def peer_up(self, name: str) -> None:
+        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
+
+    def peer_down(self, name: str) -> None:
         """Do nothing, because `_ask` runs on a timer."""
 
-    peer_down = peer_drained = peer_up
+    peer_drained = peer_down
 
     def received(self, name: str, body: bytes) -> None:
         """Drop the message: without a state, this node neither votes nor acknowledges entries."""
 
 
 def _given_up(damage: str, advice: str) -> StartupError:
-    return StartupError(f'{damage}. {advice}. See "Damaged data" in docs/operate/operations.md', code="state_damaged")
+    message = f'the data is damaged. {advice}. See "Damaged data" in docs/operate/operations.md. Details: {damage}'
+    return StartupError(message, code="state_damaged")

@@ -108,7 +108,7 @@ class Snapshots:
             self._directory.release(path)
             if error is None:
                 self._log.info("scrub has verified all files")
-            else:
+            elif not self._is_stopped:
                 self._log.error("scrub failed", error=str(error))
 
         self._worker.run(work, done)

@@ -49,9 +49,6 @@ class StateDirectory:
         """
         if not self._current:
             files, directory = self._files, self._directory
-            if files.exists(marker := f"{directory}/{_MARKER}"):
-                damage = files.read(marker).decode(errors="replace")
-                raise StartupError(f"{damage} (recorded in {marker})", code="state_damaged")
             name = self._read_pointer()
             if not files.exists(f"{directory}/{_POINTER}"):
                 files.make_dirs(directory)
@@ -70,6 +67,9 @@ class StateDirectory:
         """Return the name in the pointer, or the first name if there is no pointer. Raises
         `StartupError(state_damaged)`."""
         files, directory = self._files, self._directory
+        if files.exists(marker := f"{directory}/{_MARKER}"):
+            damage = files.read(marker).decode(errors="replace")
+            raise StartupError(f"{damage} (recorded in {marker})", code="state_damaged")
         pointer = f"{directory}/{_POINTER}"
         name = _FIRST
         if files.exists(pointer):
@@ -144,6 +144,10 @@ class StateDirectory:
         """Return the paths of the damaged states that are kept for inspection."""
         names = self._files.list_dir(self._directory)
         return [f"{self._directory}/{name}" for name in names if name.startswith(_QUARANTINE)]
+
+    def completed_repairs(self) -> int:
+        """Return how many of the kept states were replaced. A crash during a repair may leave a further folder."""
+        return sum(self._files.exists(f"{path}/{_MARKER}") for path in self.quarantined())
 
     def for_repair(self) -> StateDirectory:
         """Return an empty directory that can receive the replacement of a damaged state. Raises OSError."""

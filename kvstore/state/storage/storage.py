@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, groupby, islice
 from typing import Any, Protocol
 
@@ -106,8 +106,11 @@ class Storage(Protocol):
     def checkpoint(self, path: str) -> None:
         """Write a durable copy into the new directory `path`. It is of some moment during the call."""
 
-    def verify(self) -> None:
-        """Read all flushed data, also what is deleted, and check its checksums. Raises `StorageFailed`."""
+    def verify(self, is_cancelled: Callable[[], bool] = ...) -> None:
+        """Read all flushed data, also what is deleted, and check its checksums.
+
+        Raises `StorageFailed`, also as soon as `is_cancelled()`.
+        """
 
     def close(self) -> None:
         """Release files and locks, also if it raises `StorageFailed`. May be called twice. It need not flush."""
@@ -241,12 +244,14 @@ def _open_to_read(path: str, open_files_max: int) -> Any:
     return Rdict(path, options, {"default": options}, access_type=AccessType.read_only())
 
 
-def _read_all(path: str) -> None:
+def _read_all(path: str, is_cancelled: Callable[[], bool]) -> None:
     db = _open_to_read(path, _OPEN_FILES_MAX)
     try:
         cursor = db.iter()
         cursor.seek_to_first()
         while cursor.valid():
+            if is_cancelled():
+                raise InterruptedError("the node is stopping")
             cursor.next()
         cursor.status()
     finally:
@@ -841,11 +846,11 @@ class RocksStorage:
     def _tables(self) -> set[str]:
         return {file["name"].lstrip("/") for file in self._db.live_files()}
 
-    def verify(self) -> None:
+    def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         try:
             for table in self._db.live_files():
                 with single_table(self._path, table["name"].lstrip("/"), table["size"]) as path:
-                    _read_all(path)
+                    _read_all(path, is_cancelled)
         except Exception as error:
             raise self._failed("reading", error) from error
 

@@ -6,14 +6,17 @@ import asyncio
 import json
 import os
 import shutil
+import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import kvstore
+from kvstore.cli.certs.authority import issue
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage
+from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
@@ -116,6 +119,66 @@ async def test_two_of_three_nodes_are_repaired_at_their_start_without_a_leader(t
         await cluster.converged()
 
 
+async def test_a_node_is_repaired_by_voters_that_joined_while_it_was_down(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, main=SMALL_LOG) as cluster, cluster.client() as client:
+        await fill(cluster)
+        cluster.stop("n3")
+        await asyncio.to_thread(cluster.join("n4").wait_for_log, "raft started")
+
+        async def is_voter() -> bool:
+            return any(member.name == "n4" and member.voter for member in (await client.status()).members)
+
+        await until(is_voter, PATIENCE_S, "n4 is a voter")
+        await cluster.converged()
+        for name in ("n1", "n2"):
+            cluster.kill(name)
+        next(state_of(cluster, "n3").glob("*.sst")).unlink()
+        cluster.start("n3")
+        await asyncio.to_thread(cluster.nodes["n3"].wait_for_log, "the state is repaired")
+
+
+async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_path: Path) -> None:
+    (tmp_path / "certs").mkdir()
+    pki = Pki(tmp_path / "certs")
+    pki.write("thief", issue(pki.authority, "thief", None))
+    arguments = ("--certs", str(pki.path))
+    async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments, certificates=pki.files("shop")) as cluster:
+        node = cluster.nodes["n3"]
+
+        async def refuses_the_thief() -> None:
+            files = pki.files("thief")
+            async with kvstore.connect(node.client_address, ca=files.ca, certificate=files.certificate) as thief:
+                with pytest.raises(kvstore.KvError) as refusal:
+                    await thief.status()
+            assert refusal.value.code == "certificate_revoked"
+
+        await fill(cluster)
+        cluster.stop("n3")
+        cluster.arguments += ("--scrub-interval", "1")
+        cluster.start("n3")
+        await cluster.converged()
+        flip(cluster, "n3")
+        async with cluster.client() as client:
+
+            async def is_repairing() -> bool:
+                await client.put(b"a scrub begins with an entry", b"")
+                return node.has_logged("repairing")
+
+            await until(is_repairing, PATIENCE_S, "n3 finds the damage")
+            cluster.pause("n3")
+            await client.certificates_revoke("thief", int(time.time()) + 60)
+        cluster.resume("n3")
+        await asyncio.to_thread(node.wait_for_log, "the node takes part again")
+        await cluster.converged()
+        await refuses_the_thief()
+
+        cluster.kill_all()
+        shutil.rmtree(state_of(cluster, "n3"))
+        cluster.start("n3")
+        await asyncio.to_thread(node.wait_for_log, "repairing")
+        await refuses_the_thief()
+
+
 async def test_a_scrub_finds_latent_damage_and_the_node_gives_up_when_it_recurs(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
@@ -157,6 +220,9 @@ async def test_the_only_copy_is_kept_and_its_owner_is_told_to_restore(tmp_path: 
             assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
             assert node.log().count("has discarded nothing: restore a backup") == starts
             cluster.start("n1")
+        assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
+        code, _, error = await run_command("recover", str(node.data_dir), "--name", "n1", "--yes")
+        assert (code, "[state_damaged]" in error) == (REFUSED_TO_START, True), error
         assert {table: table.read_bytes() for table in tables} == tables
 
 

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from kvstore.raft.node import RaftNode
+from kvstore.raft.stalls import UNSYNCED_ENTRIES_MAX
+from kvstore.raft.wire import messages
 from kvstore.system.env import Environment
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Answer
@@ -24,11 +26,12 @@ class Threads:
         self._time = time
         self.call_soon, self.call_later = time.call_soon, time.call_later
         self.seconds = self.flush_s = 0.0
+        self.jitter_s: Callable[[], float] = lambda: 0.0
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
         is_sync = isinstance(result, tuple)  # it returns its duration
-        took_s = self.seconds if is_sync else self.seconds + self.flush_s
+        took_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
         self._time.call_later(took_s, done, (took_s, took_s) if is_sync else result, None)
 
 
@@ -87,7 +90,8 @@ def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) ->
 def test_a_node_whose_sync_hangs_leaves_consensus_and_the_leader_names_it() -> None:
     cluster = SickCluster()
     cluster.threads["c"].seconds = HANG_S
-    cluster.write(within_s=0.1)
+    for _ in range(UNSYNCED_ENTRIES_MAX + 1):
+        cluster.write(within_s=0.1)
     cluster.until(lambda: cluster.nodes["c"].failure, within_s=11.0)
     assert "disk hangs" in cluster.nodes["c"].status().storage_error
     assert cluster.nodes["a"].status().alarms == ("follower_stalled:c",)
@@ -111,20 +115,52 @@ def test_a_leader_whose_flush_hangs_steps_aside() -> None:
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
     cluster.write(within_s=0.1)
     assert "disk_stalled:a" in cluster.alarms()
+    cluster.lead("a")
+    cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
 
 
 def test_leadership_does_not_circulate_while_all_flushes_hang() -> None:
     cluster = SickCluster()
     term = cluster.nodes["a"].term
     for name, threads in cluster.threads.items():
-        threads.flush_s, cluster.machine(name).flush_every = HANG_S, 1
-    for _ in range(30):
+        threads.flush_s, cluster.machine(name).flush_every = 1000.0, 1
+    for _ in range(150):
         cluster.write(within_s=1.0)
         cluster.time.advance(1.0)
-    assert cluster.leader.term <= term + 3
+    assert cluster.leader.term <= term + 3 * 4  # after 10, 20, 40 and 80 s
 
 
-@pytest.mark.parametrize(("voters", "sync_s"), [("a", 4.0), ("a", HANG_S), ("abc", 0.6), ("abc", 4.0), ("abcde", 4.0)])
+@pytest.mark.parametrize("mean_s", [0.5, 1.0, 2.0])
+def test_leadership_settles_if_all_disks_are_slow_and_vary(mean_s: float) -> None:
+    cluster = SickCluster()
+    term = cluster.nodes["a"].term
+    for threads in cluster.threads.values():
+        threads.jitter_s = lambda: cluster.chance.expovariate(1 / mean_s)
+    end = cluster.time.monotonic() + 300
+    while cluster.time.monotonic() < end:
+        cluster.write(within_s=60.0)
+    assert cluster.leader.term <= term + 3 * 4
+
+
+def test_a_follower_can_install_a_snapshot_while_it_serves_a_repair() -> None:
+    cluster = Cluster("abcde")
+    cluster.start(*"abcde")
+    cluster.lead("a")
+    cluster.commit("first")
+    cluster.crash("e")
+    cluster.make_lag("b")
+    (follower,) = cluster.start("b")
+    request = messages.encode(messages.SnapshotRequest(0, 0))
+    follower.received("e", request)
+    cluster.until(lambda: cluster.has_logged("b", "installing a snapshot"))
+    follower.received("e", request)
+    cluster.time.advance(0.1)
+    assert follower.failure is None
+
+
+@pytest.mark.parametrize(
+    ("voters", "sync_s"), [("a", 4.0), ("a", HANG_S), ("abc", 0.6), ("abc", 4.0), ("abc", 15.0), ("abcde", 4.0)]
+)
 def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: float) -> None:
     cluster = SickCluster(voters)
     term = cluster.nodes["a"].term

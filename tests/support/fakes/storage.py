@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvstore.protocol.errors import StartupError
@@ -63,7 +63,7 @@ class InMemory:
     _map: SortedMap
     damage = ""
 
-    def verify(self) -> None:
+    def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         self._check("reading")
 
     def get(self, key: bytes, /) -> bytes | None:
