@@ -23,7 +23,7 @@ from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from kvstore.state.storage import layout
 from tests.campaigns.simulation import __main__ as command
-from tests.campaigns.simulation.checks import conduct
+from tests.campaigns.simulation.checks import alarms, conduct, progress
 from tests.campaigns.simulation.checks.rules import RULES
 from tests.campaigns.simulation.cluster.machine import DISK_FAILURES
 from tests.campaigns.simulation.cluster.world import World, run
@@ -202,7 +202,8 @@ def test_the_page_names_every_check() -> None:
     """The page names each rule that is checked after every step."""
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     promises = page.partition("## What is promised")[2].partition("\n## ")[0]
-    assert {*RULES, *conduct.RULES} - set(re.findall(r"(?<!\*)\*([^*|]+)\*(?!\*)", promises)) == set()
+    names = {*RULES, *conduct.RULES, *progress.RULES, *alarms.RULES}
+    assert names - set(re.findall(r"(?<!\*)\*([^*|]+)\*(?!\*)", promises)) == set()
 
 
 def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
@@ -277,6 +278,7 @@ def test_a_disk_that_nobody_fills_gets_its_space_back() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis = world.machines["n1"], world.nemesis
     nemesis._victim = lambda: machine  # type: ignore[method-assign]
+    nemesis._restart_failed = lambda _machine: None  # type: ignore[method-assign,assignment]
     nemesis._full_disk()
     assert machine.files.capacity_bytes is not None
     world.time.advance(2 * FULL_MAX_S)

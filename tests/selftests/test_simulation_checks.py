@@ -377,6 +377,8 @@ def test_a_commit_that_is_on_only_one_disk(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     def counted(self: Guard, peer: str, m: AppendReply, now: float) -> list[Any]:
         self._heard_at[peer] = now
+        if m.success:
+            self._acked[peer] = m.next_index - 1
         return [DeliverAck(peer, m.next_index, m.success)]
 
     monkeypatch.setattr(Guard, "_append_reply", counted)

@@ -94,6 +94,21 @@ def test_every_flipped_bit_is_noticed() -> None:
             assert caught.value.code == "state_damaged"
 
 
+def test_a_checkpoint_inherits_damage_that_only_verify_finds() -> None:
+    files = FaultyFiles()
+    storage = FileStorage(files, "/d/state")
+    put(storage, b"a")
+    storage.flush()
+    storage.verify()
+    files.flip("/d/state/0.part", 0, 0)
+    storage.checkpoint("/d/copy")
+    for one in (storage, FileStorage(files, "/d/copy", True)):
+        assert (one.get(b"a"), one.damage) == (b"value", "")
+        with pytest.raises(StorageFailed):
+            one.verify()
+        assert "0.part" in one.damage
+
+
 def test_a_missing_file_is_noticed() -> None:
     files = FaultyFiles()
     storage = FileStorage(files, "/d/state")

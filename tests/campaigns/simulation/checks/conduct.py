@@ -4,7 +4,8 @@
   no pre-vote. The exception is a candidate that the leader itself asked to take over;
 - **pre-vote**: a node raises the term only if a majority of the voters granted its pre-vote, or
   the leader asked for it;
-- **deaf leader**: a leader steps down if it hears no majority of the voters for an election timeout;
+- **deaf leader**: a leader steps down if it hears no majority of the voters for an election timeout. The timeout
+  begins anew after a sync has blocked its event loop, because it could not listen meanwhile;
 - **appends in order**: each append to a peer continues the one before, or begins where the peer refused. A leader sends
   entries again only if they may have been lost.
 
@@ -18,7 +19,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from kvstore.raft.guard import Action, Campaign, Deliver, Send
+from kvstore.raft.guard import Action, Campaign, Deliver, ForgetAcks, Send
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
@@ -49,6 +50,8 @@ RULES = {
 _REQUEST_VOTE = 3  # the second byte of a RequestVote message
 # A turn reads the clock once, when it begins. The checks read it later, after up to four stalls.
 _SLACK_S = 0.6
+# A shorter sync on the loop is no excuse for a leader that hears nobody.
+_BLOCKED_S = 0.25
 
 
 class Conduct:
@@ -82,7 +85,12 @@ class Conduct:
 
     def _listen(self, raft: Any) -> None:
         build_engine, tick, peer_down, send = raft._build_engine, raft._tick, raft.peer_down, raft._transport.send
-        act = raft._act
+        act, excuse_silence = raft._act, raft._excuse_silence
+
+        def excusing(blocked_at: float) -> None:
+            if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_S:
+                self._led_from = now
+            excuse_silence(blocked_at)
 
         def acting(todo: list[Action], now: float) -> None:
             if any(isinstance(action, Campaign) for action in todo):
@@ -109,7 +117,7 @@ class Conduct:
                 self._watch._judge(self._asks_for_votes, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
-        raft._act = acting
+        raft._act, raft._excuse_silence = acting, excusing
         raft._build_engine, raft._tick, raft.peer_down, raft._transport.send = building, ticking, losing, sending
         self._listen_to_guard()
 
@@ -169,6 +177,8 @@ class Conduct:
             if m.term == term:
                 self._answered_at[peer] = now
             if isinstance(m, AppendReply) and m.term == term:
+                if ForgetAcks(peer) in actions:  # the rule "false alarm" checks that entries were lost
+                    self._refused.pop((peer, term), None)
                 self._answered(peer, m)
         elif isinstance(m, (AppendEntries, ReadProbe)):
             if m.term >= term and actions:

@@ -40,8 +40,9 @@ class DurableLog:
     """The durable log of one node: its entries (`first`, `terms`), and its recorded vote (`term`, `voted_for`)."""
 
     __slots__ = (
-        "_configurations", "_found", "_offset", "_path", "_position", "_seed", "_testified", "directory", "files",
-        "first", "is_frozen", "must_hold", "name", "node_id", "removals", "removals_made", "term", "terms", "voted_for",
+        "_before_losses", "_configurations", "_entries_from", "_found", "_offset", "_path", "_position", "_seed",
+        "_testified", "directory", "files", "first", "is_frozen", "must_hold", "name", "node_id", "removals",
+        "removals_made", "term", "terms", "voted_for",
     )  # fmt: skip
 
     def __init__(self, files: FaultyFiles, directory: str, name: str, node_id: str, found: Found) -> None:
@@ -56,6 +57,7 @@ class DurableLog:
         self.removals = self.removals_made = 0
         # True while no process uses the disk, so that it does not change.
         self.is_frozen = False
+        self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
         self._found = found
         self._seed = seed_of(node_id)
         self._begin()
@@ -68,6 +70,7 @@ class DurableLog:
         self.voted_for: str | None = None
         self._path = ""
         self._position = self._offset = self._testified = 0
+        self._entries_from = 0  # the position after the last record that is not an entry
 
     @property
     def last(self) -> int:
@@ -101,6 +104,31 @@ class DurableLog:
         """Return whether this place is in the last batch of the log. Nothing on the disk proves that this batch was
         ever synced, so damage in it looks like a batch torn by a power loss (see `raft/log/record_format.py`)."""
         return path == self._path and self._offset - (self._position - self._testified) <= offset_bytes < self._offset
+
+    def last_entries(self) -> tuple[str, range]:
+        """Return the last segment, and the offsets of the entries that end its last batch. Damage there costs the node
+        only entries: no term, no vote, and no other record."""
+        size_bytes = self._position - max(self._testified, self._entries_from)
+        return self._path, range(self._offset - size_bytes, self._offset)
+
+    def read_again(self) -> None:
+        """Read the disk of a node that is down from the beginning. The node must start with all that is found."""
+        self._begin()
+        self.is_frozen = False
+        self.refresh()
+        self.is_frozen = True
+        self.must_hold = (self.last, self.terms[-1]) if self.terms else None
+
+    def note_loss(self) -> None:
+        """Note that a fault has taken the end of the log away, while the node was down."""
+        self._before_losses.append((self.first, self.terms))
+        self.read_again()
+
+    def held_before_a_loss(self, index: int, term: int) -> bool:
+        """Return whether this entry was durable when a fault took the end of the log away."""
+        return any(
+            index < first or terms[index - first : index - first + 1] == [term] for first, terms in self._before_losses
+        )
 
     def _is_current(self, index: int) -> bool:
         return bool(self.terms) and index <= self.last and self.removals == self.removals_made
@@ -169,6 +197,8 @@ class DurableLog:
             self._testified = max(self._testified, self._position - in_batch)
             self._position += end - at
             self._offset += end - at
+            if kind != RecordKind.ENTRY:
+                self._entries_from = self._position
             at = end
 
     def _replay(self, kind: int, index: int, term: int, payload: bytes) -> None:

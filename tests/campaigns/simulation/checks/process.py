@@ -383,14 +383,15 @@ class Watch:
 
     def matches(self, peer: str, index: int) -> None:
         """A leader believes that a peer holds its log up to `index`. Check the peer's disk. If the peer has gone on to
-        a later term, it may have removed the entry, and that is safe: the old leader gets no majority any more."""
+        a later term, it may have removed the entry, and that is safe: the old leader gets no majority any more. An
+        acknowledgement that was true may also arrive after a fault has destroyed the entry."""
         term, member = self.wal.term_at(index), self.configuration().get(peer)
         if term is None or member is None or self.core._SyncObj__raftState != _LEADER:
             return
         disk, there = self.checks.disk_of(peer, member.node_id), self.checks.watch_of(peer)
         if disk is None or (disk.term if there is None else there.wal.term) > self.led_term:
             return
-        if not disk.holds(index, term):
+        if not disk.holds(index, term) and not disk.held_before_a_loss(index, term):
             message = (
                 f"{self.name} believes that {peer} holds entry {index} of term {term}, but the disk of {peer} does not"
             )

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
 from tests.campaigns.simulation.checks.conduct import Conduct
@@ -30,6 +31,7 @@ from tests.campaigns.simulation.checks.responses import Responses
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
+    from kvstore.protocol.errors import KvError
     from kvstore.raft.model.members import Configuration
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
@@ -270,7 +272,7 @@ class Checks:
             if knows and self.ledger.is_member(watch.name, watch.node_id):
                 message = f"{watch.name} believes that it was removed, but it is a member: {failure.message}"
                 self.note(Broken("node stopped", message, self.ledger.configuration_index))
-        elif failure.code not in expected:
+        elif _cause(failure) not in expected:
             self.note(Broken("node stopped", f"{watch.name} stopped taking part: {failure.code}: {failure.message}"))
         self._raise_found()
 
@@ -326,6 +328,11 @@ class Checks:
         if self.ledger.configuration is not None:
             lines.append(f"    committed configuration: {describe_members(self.ledger.configuration)}")
         return lines
+
+
+def _cause(failure: KvError) -> str:
+    """Return the code of a failure. A hang and damage share theirs with a full disk, so they go by their class."""
+    return type(failure).__name__ if isinstance(failure, (DiskHangs, StateDamaged)) else failure.code
 
 
 def _term(in_memory: int | None, on_disk: int | None) -> str:

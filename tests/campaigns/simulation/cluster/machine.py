@@ -16,20 +16,24 @@ import asyncio
 import errno
 import math
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from kvstore.protocol.errors import StartupError
+from kvstore.protocol.errors import KvError, StartupError
 from kvstore.protocol.model import Member
+from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged
 from kvstore.raft.membership.bootstrap import bootstrap_hash
+from kvstore.raft.snapshot.repair import REPAIRS_MAX
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Environment
+from tests.campaigns.simulation.checks import alarms
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.campaigns.simulation.cluster.storage import FileStorage
 from tests.campaigns.simulation.report.outcome import Violation
-from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
+from tests.support.fakes.files import DeferredWork, FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.support.fakes.network import run
 
 if TYPE_CHECKING:
@@ -42,10 +46,20 @@ DRIFT_MAX = 0.005
 # The time of a hop to a thread and back, as measured beside a busy loop. Drawn anew for each hop.
 THREAD_MIN_S, THREAD_MAX_S = 0.0002, 0.010
 DATA_DIR = "/data"
+STATE_DIR = f"{DATA_DIR}/state"
 # Error codes with which a node may stop, or refuse to start, while its disk fails or is full.
 DISK_FAILURES = frozenset({"storage_failed", "startup_failed"})
 # After this many batches the storage flushes by itself, as RocksDB does. It happens seldom, but in each run.
 OWN_FLUSH_SHARE = 0.005
+
+
+class Stall(NamedTuple):
+    """Until `until_s`, each sync below `path` takes `sync_s`. With an infinite `sync_s`, syncs hang until then."""
+
+    until_s: float = 0.0
+    sync_s: float = 0.0
+    path: str = DATA_DIR
+    kind: str = ""  # of the fault
 
 
 class MachineClock:
@@ -66,6 +80,10 @@ class MachineClock:
         `seconds`: how long each time."""
         self._stall_readings, self._stall_share, self._stall_s = readings, share, seconds
         self._has_stalled = False
+
+    @property
+    def is_stalling(self) -> bool:
+        return self._stall_readings > 0
 
     def monotonic(self) -> float:
         machine = self._machine
@@ -131,9 +149,11 @@ class _ProcessLoop(VirtualLoop):
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         task = super().create_task(coro, **options)
         task.add_done_callback(self._ended)
+        self.machine.tasks[task] = None
         return task
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
+        del self.machine.tasks[task]
         if not task.cancelled() and isinstance(task.exception(), Stopped):
             self.machine.stopped_inside()
 
@@ -243,6 +263,7 @@ class StoryLog:
     def info(self, event: str, /, **fields: Any) -> None:
         machine = self._machine
         machine.world.story.tell(machine.name, event, **fields)
+        alarms.check_event(machine, event, fields)
         machine.world.heard(machine, event)
 
     warning = error = info
@@ -266,6 +287,39 @@ class _Disk(FaultyFiles):
         super().open(path, create)
         return _DiskFile(self, self._inode(path), path)
 
+    def sync_dir(self, path: str) -> None:
+        super().sync_dir(path)
+        self.machine.wait_for_stalled_disk(path)
+
+    def copy(self) -> FaultyFiles:
+        """Return what a power loss would leave at least, as a snapshot of the volume does."""
+        image = {path: self.durable_read(path, 0, inode.durable_bytes) for path, inode in self._durable.items()}
+        copy = FaultyFiles.of_image(image)
+        copy._directories |= self._directories
+        return copy
+
+    def roll_back(self, copy: FaultyFiles) -> None:
+        """Replace all files by those of a copy, which must not be used again. The machine must be down."""
+        self.crash()
+        self._names, self._durable, self._directories = copy._names, copy._durable, copy._directories
+        self.used_bytes = copy.used_bytes
+
+    def truncate_durably(self, path: str, size_bytes: int) -> None:
+        """Shorten a file behind the back of a machine that is down. No other fault of the disk interferes."""
+        inode = self._durable[path]
+        self.used_bytes -= inode.size_bytes - size_bytes
+        inode.resize(size_bytes)
+        inode.synced()
+
+    def remove_durably(self, directories: list[str]) -> None:
+        """Remove directories as an operator does, whom the faults of the node's process do not affect."""
+        inside = tuple(f"{directory}/" for directory in directories)
+        self.used_bytes -= sum(inode.size_bytes for path, inode in self._names.items() if path.startswith(inside))
+        for names in (self._names, self._durable):
+            for path in [path for path in names if path.startswith(inside)]:
+                del names[path]
+        self._directories = {path for path in self._directories if not f"{path}/".startswith(inside)}
+
     def take_sync_failure(self) -> bool:
         fails = super().take_sync_failure()
         if fails:
@@ -288,6 +342,10 @@ class _DiskFile(FaultyFile):
             self._failed(error)
             raise
 
+    def sync(self) -> None:
+        super().sync()
+        self._files.machine.wait_for_stalled_disk(self.path)
+
     def allocate(self, size_bytes: int) -> None:
         try:
             super().allocate(size_bytes)
@@ -304,6 +362,32 @@ class _Storage(FileStorage):
     """Storage that can be slow when entries are applied. Like RocksDB, it may flush by itself after any batch."""
 
     machine: Machine
+    damaged_share = 0.0  # the share of reads that hit a damaged block
+    _last_flush: DeferredWork | None = None
+
+    def get(self, key: bytes, /) -> bytes | None:
+        if self.damaged_share and self.machine.chance.random() < self.damaged_share:
+            self.verify()
+        return super().get(key)
+
+    def flush(self) -> None:
+        """Flush after the flush of any other thread, such as that of a scrub. RocksDB also runs one at a time."""
+        files, earlier = self._files, self._last_flush
+        if earlier is not None and earlier is not files._work:
+            files.commit(earlier)
+        self._last_flush = files._work
+        super().flush()
+
+    def rot(self, chance: Random, damaged_share: float) -> str:
+        """Flip a bit in a file that is in use, and return its place. Return "" if the draw has hit no such file."""
+        place = self._files.flip_somewhere(chance, f"{self._path}/")
+        if place is None:
+            return ""
+        if not self.damaged_files():
+            self._files.flip(*place)
+            return ""
+        self.damaged_share = damaged_share
+        return "{}:{}.{}".format(*place)
 
     def write(self, batch: Any) -> None:
         super().write(batch)
@@ -329,6 +413,7 @@ class Machine:
         self.in_thread = False
         self.thread_lag_s = 0.0
         self.apply_takes_s = 0.0
+        self.stall = Stall()
         self.clock = MachineClock(self, 1.0 + DRIFT_MAX * (2.0 * self.chance.random() - 1.0))
         self.process: Process | None = None
         self.node: ServerNode | None = None
@@ -337,14 +422,19 @@ class Machine:
         self.is_initial_member = False
         # The node that runs while the real disk is unavailable (`nemesis.py`). The checks do not look into it.
         self.on_empty_disk: ServerNode | None = None
-        # The starts that wait for a bootstrap. Keep them: to collect one would run the code of a dead process.
-        self._bootstraps: list[asyncio.Task[None]] = []
+        # The unfinished tasks of all its processes. Keep them: to collect one would run the code of a dead process.
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        self.storage: _Storage  # the last one that a node has opened for writing
         # Error codes with which this machine's node may stop taking part. A fault adds them when it strikes.
         self.expected_failures: set[str] = set()
         # Why the disk is lost for good: the machine must not be used again, and its node is to be replaced.
         self.is_broken = ""
-        # Some data on the disk is damaged, perhaps still unnoticed.
+        # Some data on the disk is damaged, perhaps still unnoticed, and the node cannot repair it.
         self.is_rotten = False
+        # A fault has damaged the state since the node last opened it. The node must repair it.
+        self.has_damaged_state = False
+        # The terms in which its leader may find that it has lost entries.
+        self.terms_with_losses: set[int] = set()
         # The node was removed from the cluster. It may still run, and is switched off some time later.
         self.is_removed = False
         self.stops_by_power_loss = False
@@ -353,6 +443,18 @@ class Machine:
     @property
     def is_up(self) -> bool:
         return self.node is not None
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether no fault has destroyed or damaged anything on the disk."""
+        return not (self.is_broken or self.is_rotten or self.has_damaged_state)
+
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether its state is still damaged. An ordinary snapshot may also have replaced it."""
+        if self.is_broken or not self.has_damaged_state:
+            return False
+        return self.node is None or self.node.raft.failure is not None or bool(self.storage.damaged_files())
 
     @property
     def endpoint(self) -> Member:
@@ -373,11 +475,46 @@ class Machine:
         else:
             self.ready_at_s = max(self.ready_at_s, self.world.time.now_s) + seconds
 
+    def wait_for_stalled_disk(self, path: str) -> None:
+        """Let a sync of `path` take as long as `stall` says."""
+        stall = self.stall
+        left_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
+        if left_s > 0.0 and path.startswith(stall.path):
+            self.block(min(stall.sync_s, left_s))
+            if self.in_thread:
+                self.expected_failures.add(DiskHangs.__name__)
+            self.world.nemesis.met(self, stall.kind)
+
+    def note_damaged_state(self) -> None:
+        self.has_damaged_state = True
+        self.expected_failures.add(StateDamaged.__name__)
+
+    def quarantined(self) -> list[str]:
+        """Return the folders in which repairs have kept damaged files."""
+        return [f"{STATE_DIR}/{name}" for name in self.files.list_dir(STATE_DIR) if name.startswith("damaged-")]
+
+    def faults(self) -> set[str]:
+        """Return what is wrong with this machine now; nothing if it is healthy."""
+        if self.node is None or self.node.raft.failure is not None or self.is_broken:
+            return {"down"}
+        now_s = self.world.time.now_s
+        is_stalled = self.stall.until_s > now_s
+        present = {
+            "stalled disk": is_stalled,
+            "slow disk": self.files.sync_takes is not None,
+            "full disk": self.files.capacity_bytes is not None,
+            "slow apply": self.apply_takes_s > 0.0,
+            "stall": self.clock.is_stalling,
+            "pause": self.ready_at_s > now_s and not is_stalled,
+        }
+        return {fault for fault, is_present in present.items() if is_present}
+
     # --- life ---------------------------------------------------------------------------------------------------------
 
     def boot(self, members: tuple[Member, ...] | None = None) -> bool:
         """Start the node. `members` are the first members of a new cluster. Returns False if the node refuses to start
-        or dies while it starts. An initial member without a cluster is not up until the cluster is bootstrapped."""
+        or dies while it starts. An initial member without a cluster is not up until the cluster is bootstrapped, and
+        a node with a damaged state is not up until it is repaired."""
         assert self.process is None
         if members is not None:
             self.members = members
@@ -386,8 +523,8 @@ class Machine:
         world.nemesis.booting(self)
         node = build_node(options, process.env, StoryLog(self), self._open_storage)
         self._listen_to_recovery(node)
-        if self.is_initial_member and not self.files.exists(f"{DATA_DIR}/META"):
-            self._bootstrap(process, node, partial(self._bootstrapped, node))
+        if self.has_damaged_state or (self.is_initial_member and not self.files.exists(f"{DATA_DIR}/META")):
+            self._start_in_task(process, node, partial(self._started, node))
             return True
         self.starting = node
         outer = asyncio._get_running_loop()
@@ -398,13 +535,7 @@ class Machine:
             self.stopped_inside()
             return False
         except StartupError as error:
-            world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
-            if error.code not in self.expected_failures:
-                world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
-            self._gone(silently=False)
-            self.files.kill()
-            if error.code != "startup_failed":  # the disk had only a transient failure
-                self.is_broken = self.is_broken or error.code
+            self._refused(error)
             return False
         except Exception as error:
             if not isinstance(error, Violation):
@@ -413,16 +544,30 @@ class Machine:
         finally:
             asyncio._set_running_loop(outer)
             self.starting = None
-        self.node = node
-        self._is_up("up")
+        self._started(node)
         return True
+
+    def _refused(self, error: StartupError) -> None:
+        """End a process that cannot open its data. Unless a fault explains that, it is a violation."""
+        world = self.world
+        world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
+        may_give_up = {
+            "state_damaged": len(self.quarantined()) >= REPAIRS_MAX,
+            "removed_from_cluster": world.checks.newest_id(self.name) in world.checks.ledger.removed,
+        }
+        if error.code not in self.expected_failures and not (self.has_damaged_state and may_give_up.get(error.code)):
+            world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
+        self._gone(silently=False)
+        self.files.kill()
+        if error.code != "startup_failed":  # the disk had only a transient failure
+            self.is_broken = self.is_broken or error.code
 
     def boot_with_empty_disk(self) -> None:
         """Start the node on an empty disk. The real disk stays as it is, for the next `boot`."""
         files = FaultyFiles(Random(self.chance.getrandbits(64)))
         process, options = self._new_process(files)
         self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
-        self._bootstrap(process, self.on_empty_disk, lambda: None)
+        self._start_in_task(process, self.on_empty_disk, lambda: None)
 
     def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
         world = self.world
@@ -439,32 +584,39 @@ class Machine:
             members=self.members,
             peer_listen=self.peer_address,
             client_listen=self.client_address,
+            scrub_interval_s=world.scrub_interval_s,
         )
 
-    def _bootstrap(self, process: Process, node: ServerNode, bootstrapped: Callable[[], None]) -> None:
-        """Start a node that has to wait for the bootstrap of its cluster."""
+    def _start_in_task(self, process: Process, node: ServerNode, started: Callable[[], None]) -> None:
+        """Start a node that may have to wait for its peers: for the bootstrap of its cluster, or for a repair."""
 
         async def start() -> None:
             try:
                 await node.start()
             except Exception as error:
-                if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
+                if not process.is_alive:  # `abandon` has closed it, and it tried to clean up without a loop
+                    return
+                if isinstance(error, StartupError) and self.has_damaged_state and self.on_empty_disk is None:
+                    self._refused(error)
+                    self.world.nemesis.did_not_start(self)
+                else:
                     rule = "starts again" if isinstance(error, StartupError) else "no exception"
-                    self.world.violation(rule, f"{self.name} raised {error!r} during the bootstrap", error)
+                    self.world.violation(rule, f"{self.name} raised {error!r} in its start", error)
             else:
-                bootstrapped()
+                started()
 
-        process.enter(lambda: self._bootstraps.append(process.loop.create_task(start())))
+        process.enter(process.loop.create_task, start())
 
     def abandon(self) -> None:
-        """End the process at the end of the run. Starts that still wait are closed now, not during another run."""
+        """End the process at the end of the run. Tasks that still wait are closed now, not during another run."""
         if self.process is not None:
             self.process.is_alive = False
-        for bootstrap in self._bootstraps:
-            bootstrap._log_destroy_pending = False  # type: ignore[attr-defined]
-            bootstrap.get_coro().close()
+        for task in self.tasks:
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            with suppress(RuntimeError):  # its clean-up waits for something, which a closed coroutine cannot do
+                task.get_coro().close()
 
-    def _bootstrapped(self, node: ServerNode) -> None:
+    def _started(self, node: ServerNode) -> None:
         self.node = node
         self._is_up("up")
 
@@ -481,25 +633,41 @@ class Machine:
             self.world.counts.recoveries += 1
             self._is_up("back")
 
-        node._open_raft, node.on_recovered = opening, recovered
+        def failed(error: KvError) -> None:
+            if error is node._lost:
+                self.world.later(0.0, gave_up, error)
+
+        def gave_up(error: KvError) -> None:
+            if self.node is not node:
+                return
+            if not isinstance(error, StartupError):
+                self.world.violation("no exception", f"{self.name} could not open its data again: {error}", error)
+            self._refused(error)
+            self.world.nemesis.did_not_start(self)
+
+        node._open_raft, node.on_recovered, node.on_fatal = opening, recovered, failed
 
     def _is_up(self, how: str) -> None:
         assert self.node is not None
         if self.files.capacity_bytes is None and not self.files.sync_failures_due:
             self.expected_failures -= DISK_FAILURES
+        self.expected_failures -= {DiskHangs.__name__, StateDamaged.__name__}
+        self.has_damaged_state = False  # the storage reads all its files when it is opened
         self.world.story.tell(self.name, how, term=self.node.raft.term, applied=self.node.machine.applied_index)
         self.world.booted(self)
 
     def _open_storage(self, path: str, read_only: bool = False) -> Any:
         storage = _Storage(self.files, path, read_only)
         storage.machine = self
+        if not read_only:
+            self.storage = storage
         return storage
 
     def wipe(self) -> None:
         """Lose all that was on the disk. Nobody may rely on this machine again under its present name and id."""
         assert self.process is None
         self.files = self._new_disk(Random(self.chance.getrandbits(64)))
-        self.is_broken = "wiped"
+        self.is_broken, self.has_damaged_state = "wiped", False
         self.is_initial_member = False  # it starts with the cluster's id, so only its node id gives it away
 
     def _new_disk(self, chance: Random) -> _Disk:

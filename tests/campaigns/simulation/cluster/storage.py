@@ -16,8 +16,9 @@ the other storages. All data is in memory. The files hold it durably:
 - All data that an open finds is durable when the open returns.
 - The files belong to a process. After its end (`generation` has changed), every call raises `StorageFailed(EBADF)`.
 
-Damage is noticed when the storage is opened, not while it runs, because reads come from memory. A read-only open
-notices only files that cannot be read at all. That is like RocksDB, which checks a block only when it is read.
+Reads come from memory, so damage is noticed when the storage is opened, by `verify`, and by a flush that replaces the
+older files. A read-only open notices only files that cannot be read at all, and a checkpoint inherits damage unnoticed.
+That is like RocksDB, which checks a block only when it is read, and whose checkpoints link to its own files.
 """
 
 from __future__ import annotations
@@ -110,8 +111,10 @@ class FileStorage(InMemory):
         self._check("flushing")
         if not self._unflushed:
             return
-        steps, self._unflushed = self._unflushed, []
         whole = self._next - self._first >= PARTS_MAX
+        if whole:
+            self.verify()
+        steps, self._unflushed = self._unflushed, []
         try:
             if whole:
                 self._write_part(self._path, self._next, True, 0, list(self._map.values.items()))
@@ -135,13 +138,20 @@ class FileStorage(InMemory):
             files.make_dirs(path)
             pairs = list(self._map.values.items())
             share = -(-len(pairs) // CHECKPOINT_PARTS)
+            is_intact = not self.damaged_files()
             for part in range(CHECKPOINT_PARTS):
                 steps = pairs[part * share : (part + 1) * share]
-                self._write_part(path, part, part == 0, CHECKPOINT_PARTS - 1 - part, steps)
+                self._write_part(path, part, part == 0, CHECKPOINT_PARTS - 1 - part, steps, is_intact=is_intact)
             files.sync_dir(path)
             files.sync_dir(path.rpartition("/")[0])
         except OSError as error:
             raise _failed(f"writing a checkpoint to {path}", error) from error
+
+    def verify(self) -> None:
+        self._check("verifying")
+        if damaged := self.damaged_files():
+            self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
+            raise StorageFailed(errno.EIO, self.damage)
 
     def close(self) -> None:
         if self._is_open:
@@ -150,7 +160,14 @@ class FileStorage(InMemory):
 
     # --- files --------------------------------------------------------------------------------------------------------
 
-    def _write_part(self, path: str, number: int, begins: bool, more: int, steps: list[Any]) -> None:
+    def damaged_files(self) -> list[str]:
+        """Return the paths of the files in use whose checksum is wrong. Unlike `verify`, it leaves `damage` alone."""
+        paths = [f"{self._path}/{number}.part" for number in range(self._first, self._next)]
+        return [path for path in paths if not _has_its_checksum(self._files.read(path))]
+
+    def _write_part(
+        self, path: str, number: int, begins: bool, more: int, steps: list[Any], *, is_intact: bool = True
+    ) -> None:
         """Write a file and give it its name. The name is not durable yet. Raises OSError."""
         files = self._files
         name = f"{path}/{number}"
@@ -160,7 +177,7 @@ class FileStorage(InMemory):
         body = _MAGIC + _encode(_Content(number, begins, more, steps))
         file = files.open(temporary, create=True)
         try:
-            file.write_at(0, [google_crc32c.value(body).to_bytes(_CHECKSUM_BYTES, "big"), body])
+            file.write_at(0, [_checksum(body if is_intact else b""), body])
             file.sync()
         finally:
             file.close()
@@ -206,9 +223,8 @@ class FileStorage(InMemory):
             raw = self._files.read(name)
         except OSError as error:
             raise _failed(f"reading {name}", error) from error
-        checksum, body = raw[:_CHECKSUM_BYTES], raw[_CHECKSUM_BYTES:]
-        is_right = google_crc32c.value(body).to_bytes(_CHECKSUM_BYTES, "big") == checksum
-        if not body.startswith(_MAGIC) or not (is_right or self._read_only):
+        body = raw[_CHECKSUM_BYTES:]
+        if not body.startswith(_MAGIC) or not (self._read_only or _has_its_checksum(raw)):
             raise _damaged(self._path, f"the checksum of {number}.part is wrong")
         try:
             content = _decode(body[len(_MAGIC) :])
@@ -225,6 +241,14 @@ class FileStorage(InMemory):
     def _check(self, what: str) -> None:
         if not self._is_open or self._generation != self._files.generation:
             raise _dead(what)
+
+
+def _checksum(body: bytes) -> bytes:
+    return int(google_crc32c.value(body)).to_bytes(_CHECKSUM_BYTES, "big")
+
+
+def _has_its_checksum(raw: bytes) -> bool:
+    return raw[:_CHECKSUM_BYTES] == _checksum(raw[_CHECKSUM_BYTES:])
 
 
 def _nothing() -> None:

@@ -3,7 +3,8 @@
 `run(options)` is the only function that the campaign needs. A run
 
 1. starts the cluster, waits for its first leader, and sets the workloads up;
-2. lets clients work for `options.duration_s`, while the nemesis (`faults/nemesis.py`) causes faults;
+2. lets clients work for `options.duration_s`, while the nemesis (`faults/nemesis.py`) causes faults, and demands
+   progress whenever a majority is healthy (`checks/progress.py`);
 3. heals everything, replaces broken machines, and demands progress within a bounded time;
 4. checks what the clients saw, and that all replicas are the same.
 
@@ -35,6 +36,7 @@ from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.members import Configuration
+from kvstore.raft.snapshot import repair
 from kvstore.redis.gateway.scripts import mirror
 from kvstore.redis.storage import counts as redis_counts
 from kvstore.redis.storage import elements as redis_elements
@@ -45,6 +47,7 @@ from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
 from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
+from tests.campaigns.simulation.checks.progress import Progress
 from tests.campaigns.simulation.checks.rules import Checks
 from tests.campaigns.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
@@ -81,6 +84,8 @@ FIRST_LEADER_S = 5.0
 BOOTSTRAPPED_S = 12.0
 PROGRESS_S = 10.0
 REPAIR_S = 30.0
+# Several scrubs in each run, and at least two within `REPAIR_S`.
+SCRUB_INTERVALS_S = (3.0, 10.0)
 # Often enough to see each of the shortest elections a few times.
 SAMPLE_EVERY_S = 0.1
 # A longer run is a bug of the simulation. This is enough for setup, duration, repair and the last reads.
@@ -137,6 +142,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         # Larger than any entry of the workloads, because the engine would split larger ones.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 2048]) * 1024),
         (raft_node, "Wal", SmallWal),
+        (repair, "Wal", SmallWal),
         (identity, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
@@ -195,6 +201,7 @@ class World:
         self.cluster_id = ""  # until the cluster is bootstrapped
         # Some runs have patient clients: their session may expire while they still retry a call.
         self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
+        self.scrub_interval_s = chance.choice(SCRUB_INTERVALS_S)
         self.is_over = False  # clients and faults stop
         # Numbers of elections when the nemesis began and when it ended. The first election and those of the last check
         # are not counted as caused by faults.
@@ -206,6 +213,7 @@ class World:
         self._ambushes: dict[int, tuple[str, Callable[[Machine], None]]] = {}
         self._ambush_count = 0
         self.checks = Checks(self)
+        self._progress = Progress(self)
         self.history = History(lambda: self.time.now_s)
         self.workloads: list[Workload] = []
         self.workers: list[Worker] = []
@@ -280,7 +288,8 @@ class World:
         enough = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
         self._elections_before = self.counts.elections
         self.nemesis.begin()
-        self._sample_leadership()
+        self._progress.begin()
+        self._sample()
         await asyncio.sleep(self.options.duration_s)
         # If faults left the clients little to do, go on until there are enough operations, within bounds.
         while len(self.history.entries) < enough and self.time.now_s < LONGER_MAX * self.options.duration_s:
@@ -321,11 +330,12 @@ class World:
     def _aimed_at(self, workloads: list[Workload]) -> list[Workload]:
         return [one for one in workloads if one.name in self.aim.workloads or not self.aim.workloads]
 
-    def _sample_leadership(self) -> None:
+    def _sample(self) -> None:
         if not self.is_over:
             self.counts.faulty_s += SAMPLE_EVERY_S
             self.counts.led_s += SAMPLE_EVERY_S if self.leader() is not None else 0.0
-            self.later(SAMPLE_EVERY_S, self._sample_leadership)
+            self._progress.sample(SAMPLE_EVERY_S)
+            self.later(SAMPLE_EVERY_S, self._sample)
 
     async def _settle(self) -> None:
         """Bring every member back, replace lost nodes, and demand progress."""
@@ -346,6 +356,10 @@ class World:
             )
         for machine in removed:
             self.retire(machine.name)
+        damaged = " ".join(machine.name for machine in self.machines.values() if machine.awaits_repair)
+        repair_began_s = self.time.now_s
+        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} find and repair the damage in their state")
+        began_s += self.time.now_s - repair_began_s
         while True:
             if self.time.now_s > began_s + REPAIR_S:
                 self.violation("liveness", f"the cluster is not whole {REPAIR_S:.0f} s after everything was healed")
@@ -390,10 +404,19 @@ class World:
         self._revive_all()
         return self.leader()
 
+    def _are_repaired(self) -> bool:
+        """Return whether no member has a damaged state. Nobody sends a snapshot to other nodes, so they are lost."""
+        self._revive_all()
+        for name, machine in self.machines.items():
+            if machine.awaits_repair and not self.checks.ledger.is_member(name, self.checks.newest_id(name)):
+                machine.switch_off()
+                machine.is_broken = "state_damaged"
+        return not any(machine.awaits_repair for machine in self.machines.values())
+
     def _revive_all(self) -> None:
         for machine in self.machines.values():
             failure = machine.node.raft.failure if machine.node is not None else None
-            # A node that only lacked space comes back by itself.
+            # After a full disk, a hang or damage, a node comes back by itself.
             if failure is not None and not (isinstance(failure, StorageFailure) and failure.lacks):
                 machine.switch_off()
             if machine.process is None and not machine.is_broken:
@@ -504,10 +527,11 @@ class World:
         until_s = self.time.now_s + within_s
         while not condition():
             if self.time.now_s > until_s:
-                self.violation("liveness", f"{what}: not within {within_s:.0f} virtual seconds; {self._states()}")
+                self.violation("liveness", f"{what}: not within {within_s:.0f} virtual seconds; {self.states()}")
             await asyncio.sleep(0.01)
 
-    def _states(self) -> str:
+    def states(self) -> str:
+        """Describe all nodes in one line."""
         lines = []
         for machine in self.machines.values():
             node = machine.node

@@ -82,6 +82,8 @@ AIMS: dict[str, Aim] = {
         weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG,
     ),
     "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
+    "rotting senders": _short("bit rot, needless snapshot", 6, 0.3, limits=_NO_FLUSH),
+    "latent damage": _short("bit rot", 3, 0.5, limits=_NO_FLUSH),
     "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
     "renamed pointers": _short(
         "stop behind a rename, isolate", 25, 0.3, weights={"stop behind a rename": 6},
@@ -94,6 +96,9 @@ AIMS: dict[str, Aim] = {
     "failing syncs": _short("failing sync", 15, 0.5),
     "flipped bytes": _short("flipped byte", 20, 0.3, limits=_NO_FLUSH),
     "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
+    "lost tails": _short("corrupt last batch, disk rollback", 20, 1.0),
+    "truncated segments": _short("truncated segment", 5, 1.0),
+    "stalled disks": _short("stalled leader", 17, 0.3),
     # --- time
     "wrong clocks": Aim(("clock jump", "graceful transfer", "kill", "restart")),
     "leases and wrong clocks": _short(

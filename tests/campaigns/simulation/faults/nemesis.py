@@ -11,6 +11,7 @@ To add a fault, write the method, add its line to `FAULTS`, and describe it in `
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 from random import Random
@@ -25,11 +26,14 @@ from kvstore.protocol.model import Member, Range, RangeResult
 from kvstore.raft.log import record_format
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.wire import messages
+from tests.campaigns.simulation.checks import progress
+from tests.campaigns.simulation.cluster.machine import DATA_DIR, STATE_DIR, Machine, Stall
+from tests.campaigns.simulation.faults import lost_tails
 from tests.campaigns.simulation.faults.intruders import Intruders
 
 if TYPE_CHECKING:
     from kvstore.client.transport.frames import ClientProtocol
-    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.checks.disk_log import DurableLog
     from tests.campaigns.simulation.cluster.world import World
 
 # Kind of fault -> its weight in the random choice.
@@ -51,9 +55,17 @@ FAULTS: dict[str, float] = {
     "restart": 1,
     "pause": 2,
     "slow disk": 2,
+    "stalled disk": 1,
+    "stalled leader": 2,
+    "lost minority": 2,
+    "slow disks everywhere": 0.5,
+    "corrupt last batch": 1,
+    "disk rollback": 1,
+    "truncated segment": 0.5,
     "failing sync": 1,
     "full disk": 1,
     "flipped byte": 1,
+    "bit rot": 1,
     "slow apply": 1,
     "clock jump": 1,
     "compaction": 1,
@@ -96,6 +108,14 @@ KEPT_MESSAGES = 12
 # A disk stays full until a write found no space, but no longer than this. Meanwhile, freed space is filled up
 # again at this interval.
 FULL_MAX_S, FILL_EVERY_S = 15.0, 0.5
+# A disk stalls for a time in this range: some stalls end before a node gives up on its disk (10 s), and some after.
+STALLED_S = (2.0, 14.0)
+# Syncs of this duration, for this long, make a node sync in a thread. Then its loop keeps running during the stall.
+SLUGGISH_SYNC_S, SLUGGISH_S = 0.1, 1.0
+# A fault must last this long for the check of liveness to notice that no write succeeds meanwhile.
+TRIAL_S = progress.WRITE_S + 2 * SLUGGISH_S
+# After this share of lost log tails, no other fault follows. Otherwise the next election would hide a stuck follower.
+CALM_SHARE = 0.3
 
 
 # This many old requests of clients are kept, to be sent again.
@@ -118,6 +138,8 @@ KEPT_HEARD = 40
 JUNK_MESSAGES, JUNK_S = 12, 0.5
 # An install takes eight operations on files. A start takes some twenty, the first one more.
 INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
+# A repair receives the files of a snapshot, and then moves the damaged ones away.
+REPAIR_OPERATIONS = 30
 # How long a machine may run before it loses power again; and the time until a removal has reached the disk.
 REPRIEVE_S, MOMENT_S = 1.0, 0.01
 # In this fault a process stalls at some of its clock readings: the number of readings (a few busy seconds), the share
@@ -166,6 +188,15 @@ UNREADABLE: tuple[bytes, ...] = (
 def _is_in_a_header(content: bytes, offset: int) -> bool:
     """Return whether a record of the log seems to begin shortly before this offset."""
     return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
+
+
+def _term_of_a_refusal(body: bytes) -> int:
+    """Return the term of a message that refuses an append, and 0 for anything else."""
+    try:
+        message = messages.decode(body)
+    except messages.MalformedMessage:
+        return 0
+    return message.term if isinstance(message, messages.AppendReply) and not message.success else 0
 
 
 class _OldConnection:
@@ -230,6 +261,8 @@ class Nemesis:
         self._ghosts = 0
         self._revision_read = 0  # the newest revision that a read of a burst has returned
         self._heard: dict[str, deque[tuple[str, bytes]]] = {}
+        self._calm_until_s = 0.0  # no new fault begins before this time
+        self._truncated: set[Machine] = set()
         self._cuts_due = 0  # how many streams are still to be cut in the middle of a revision
 
     def begin(self) -> None:
@@ -257,6 +290,8 @@ class Nemesis:
             machine.apply_takes_s = 0.0
             machine.clock.jump_ms = 0
             machine.clock.stalls(0, 0.0, 0.0)
+        # The end of a sync that hangs is already scheduled, so a stall cannot be cut short.
+        await asyncio.sleep(max(machine.stall.until_s for machine in world.machines.values()) - world.time.now_s)
 
     async def _run(self) -> None:
         world, chance = self.world, self.chance
@@ -266,6 +301,8 @@ class Nemesis:
             await asyncio.sleep(chance.expovariate(1.0 / self._mean_pause_s) * (PEACE if is_late else 1.0))
             if world.is_over:
                 return
+            if world.time.now_s < self._calm_until_s:
+                continue
             kind = chance.choices(self.kinds, self._weights)[0]
             if self._methods[kind]() is not False and kind not in STRIKE_LATER:
                 self._struck(kind)
@@ -318,6 +355,9 @@ class Nemesis:
         present = self.world.machines.get(machine.name) is machine
         if not present or machine.process is not None or machine.is_broken or machine.boot():
             return
+        self.did_not_start(machine)
+
+    def did_not_start(self, machine: Machine) -> None:
         if machine.is_broken:
             self.world.later(self._some_time_s(), self._replaced, machine)
         else:
@@ -343,7 +383,8 @@ class Nemesis:
             member
             for member in voters
             if (machine := world.machines.get(member.name)) is not None
-            and not (machine is victim or machine.is_broken or machine.is_rotten or machine.is_removed)
+            and machine.is_intact
+            and not (machine is victim or machine.is_removed)
             and member.node_id == world.checks.newest_id(member.name) != ""
         ]
         return 2 * len(left) > len(voters)
@@ -432,10 +473,15 @@ class Nemesis:
     def _again(self, sender: str, receiver: str, body: bytes) -> None:
         machine = self.world.machines.get(receiver)
         if machine is not None and machine.process is not None and machine.node is not None:
+            if sender in self.world.machines and (term := _term_of_a_refusal(body)):
+                # No real connection repeats an old refusal, and a leader cannot tell it from a new one.
+                self.world.machines[sender].terms_with_losses.add(term)
             machine.process.run(machine.node.raft.received, sender, body)
 
     def booted(self, machine: Machine) -> None:
         """Keep the last messages that arrive at this node, if this run may deliver them again."""
+        if machine in self._truncated:
+            self.world.violation("starts again", f"{machine.name} starts although its last segment was truncated")
         node = machine.node
         if node is not None:
             self.booted_rare(machine)
@@ -580,6 +626,86 @@ class Nemesis:
         self.world.later(self._some_time_s(), fast)
         return False
 
+    def _stalled_disk(self) -> bool:
+        """Let the syncs of one node hang, or take seconds each. Sometimes only those of its state are affected."""
+        victim = self._victim()
+        if victim is not None:
+            path = self.chance.choice([DATA_DIR, DATA_DIR, STATE_DIR])
+            for_s, is_gradual = self.chance.uniform(*STALLED_S), self.chance.random() < 0.5
+            self._stall_disk(victim, "stalled disk", for_s, self._stalled_sync_s(), path, is_gradual=is_gradual)
+        return False
+
+    def _stalled_leader(self) -> bool:
+        def strike(leader: Machine) -> None:
+            for_s = self.chance.uniform(TRIAL_S, STALLED_S[1])
+            self._stall_disk(leader, "stalled leader", for_s, self._stalled_sync_s(), is_gradual=True)
+
+        self._put_on_trial(strike)
+        return False
+
+    def _lost_minority(self) -> bool:
+        """Let the leader crash, pause or be cut off, and as many other nodes as a majority can spare."""
+
+        def strike(leader: Machine) -> None:
+            others = [machine for machine in self._up() if machine is not leader]
+            for victim in (leader, *self.chance.sample(others, max(0, len(others) // 2 - 1))):
+                how = self.chance.choice(["lose power", "pause", "isolate", "mute", "deaf"])
+                self._tell("is lost for a while", name=victim.name, how=how)
+                links = [(victim.name, other) for other in self.world.machines if other != victim.name]
+                if how == "lose power":
+                    victim.lose_power()
+                    self._boot_later(victim, TRIAL_S)
+                elif how == "pause":
+                    victim.block(TRIAL_S)
+                elif links:
+                    links = [(there, here) for here, there in links] if how == "deaf" else links
+                    self._cut(links, one_way=how != "isolate", for_s=TRIAL_S)
+            self._struck("lost minority")
+
+        self._put_on_trial(strike)
+        return False
+
+    def _put_on_trial(self, strike: Callable[[Machine], None]) -> None:
+        """Let the cluster recover, and then strike its leader. No other fault begins for `TRIAL_S` after that, so the
+        other nodes are a healthy majority that has to take over in time."""
+        world, recover_s = self.world, progress.HEALTHY_S - progress.WRITE_S
+
+        def begin() -> None:
+            if (leader := world.leader()) is not None:
+                strike(leader)
+
+        if world.time.now_s + recover_s + TRIAL_S < world.options.duration_s and self._keep_calm(recover_s + TRIAL_S):
+            world.later(recover_s, begin)
+
+    def _keep_calm(self, for_s: float) -> bool:
+        """Begin no fault for a time, so that the checks of liveness can reach a verdict. Return False if the run has
+        had its calm: it gets only one, because that takes a fifth of its time."""
+        if self._calm_until_s:
+            return False
+        self._calm_until_s = self.world.time.now_s + for_s
+        return True
+
+    def _slow_disks_everywhere(self) -> bool:
+        for_s, sync_s = self.chance.uniform(*STALLED_S), self.chance.choice([0.3, 1.2, 4.0])
+        for machine in self.world.machines.values():
+            self._stall_disk(machine, "slow disks everywhere", for_s, sync_s, is_gradual=self.chance.random() < 0.5)
+        return False
+
+    def _stalled_sync_s(self) -> float:
+        return self.chance.choice([math.inf, math.inf, 4.0, 1.5])
+
+    def _stall_disk(
+        self, victim: Machine, kind: str, for_s: float, sync_s: float, path: str = DATA_DIR, *, is_gradual: bool
+    ) -> None:
+        world = self.world
+        if world.is_over or victim.stall.until_s > world.time.now_s:
+            return
+        stall = Stall(world.time.now_s + for_s, sync_s, path, kind)
+        self._tell("disk stalls", name=victim.name, for_s=f"{for_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual)
+        self._due.add((victim, kind))
+        victim.stall = stall._replace(sync_s=SLUGGISH_SYNC_S)
+        world.later(SLUGGISH_S if is_gradual else 0.0, setattr, victim, "stall", stall)
+
     def _slow_apply(self) -> bool:
         victim = self._victim()
         if victim is None:
@@ -646,18 +772,106 @@ class Nemesis:
         self.world.later(self._some_time_s(), look)
 
     def _flipped_byte(self) -> bool:
-        """Flip a bit in a synced file while the node is down. The node must refuse to start, or not need the file."""
+        """Flip a bit in a synced file while the node is down. The node must repair its state, refuse to start, or
+        not need the file."""
         victim = self._victim()
         if victim is None or not self._may_break(victim):
             return False
         victim.kill()
         where = self._flip(victim)
         self._tell("a bit flips", name=victim.name, where=where or "nowhere")
-        if where:
+        if where.startswith(f"{STATE_DIR}/"):
+            self._expect_repair(victim)
+        elif where:
             victim.is_rotten = True
             victim.expected_failures |= {"wal_damaged", "state_damaged", "data_format_newer"}
         self._boot_later(victim, self._some_time_s())
         return bool(where)
+
+    def _bit_rot(self) -> bool:
+        """Flip a bit in the state of a running node. Reads may hit it soon, or only a snapshot or a scrub finds it."""
+        victim = self._victim()
+        if victim is None or "down" in victim.faults() or not victim.is_intact or not self._may_break(victim):
+            return False
+        where = victim.storage.rot(self.chance, self.chance.choice([0.0, 0.0, 0.01, 0.3]))
+        if where:
+            self._tell("a bit flips while the node runs", name=victim.name, where=where)
+            self._expect_repair(victim)
+        return bool(where)
+
+    def _expect_repair(self, victim: Machine) -> None:
+        """Let the operator clean up after earlier repairs, mostly. Sometimes stop the next repair in the middle."""
+        victim.note_damaged_state()
+        if self.chance.random() < 0.8:
+            victim.files.remove_durably(victim.quarantined())
+        if self.chance.random() < 0.3:
+            self.world.ambush("repairing", lambda machine: self._stop_soon(machine, REPAIR_OPERATIONS, ""))
+
+    def _corrupt_last_batch(self) -> bool:
+        """Flip a bit in the entries that a node has synced last. It takes them for a torn write, and cuts them off."""
+        victim = self._victim()
+        if victim is None or (log := self._crash_for_a_loss(victim)) is None:
+            return False
+        path, offsets = log.last_entries()
+        if not offsets:
+            return False
+        victim.files.flip(path, self.chance.choice(offsets), self.chance.randrange(8))
+        self._note_loss(log, "the last batch is corrupt")
+        return True
+
+    def _disk_rollback(self) -> bool:
+        """Copy the disk of a running node, and put the copy back a little later."""
+        victim = self._victim()
+        if victim is None or not victim.is_intact:
+            return False
+        process, copy = victim.process, victim.files.copy()
+
+        def roll_back() -> None:
+            if victim.process is not process or self.world.is_over or (log := self._crash_for_a_loss(victim)) is None:
+                return
+            if lost_tails.has_the_same_vote(log, copy):
+                victim.files.roll_back(copy)
+                self._note_loss(log, "the disk is rolled back")
+                self._struck("disk rollback")
+
+        self.world.later(self._some_time_s(), roll_back)
+        return False
+
+    def _note_loss(self, log: DurableLog, event: str) -> None:
+        log.note_loss()
+        self.world.machines[log.name].terms_with_losses.add(log.term)
+        self._tell(event, name=log.name, last=log.last)
+        if self.world.leader() is not None and self.chance.random() < CALM_SHARE:
+            self._keep_calm(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
+
+    def _crash_for_a_loss(self, victim: Machine) -> DurableLog | None:
+        """Crash a node, and start it later. Return its log if the cluster can afford to lose the end of it."""
+        if not victim.is_up or not victim.is_intact:
+            return None
+        log = self._crash_and_read_log(victim)
+        return log if lost_tails.is_held_by_the_others(self.world, log) else None
+
+    def _crash_and_read_log(self, victim: Machine) -> DurableLog:
+        victim.kill()
+        victim.files.crash()
+        self._boot_later(victim, self._some_time_s())
+        log = self.world.checks.watches[victim.name].disk
+        log.read_again()
+        return log
+
+    def _truncated_segment(self) -> bool:
+        """Cut off the last segment of a log, within its records or behind them. The node must refuse to start."""
+        victim = self._victim()
+        if victim is None or not victim.is_intact or not self._may_break(victim):
+            return False
+        path, offsets = self._crash_and_read_log(victim).last_entries()
+        size_bytes = self.chance.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
+        self._tell("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
+        victim.files.truncate_durably(path, size_bytes)
+        victim.is_rotten = True
+        victim.expected_failures.add("wal_damaged")
+        self._truncated.add(victim)
+        return True
 
     # --- clocks, history ----------------------------------------------------------------------------------------------
 

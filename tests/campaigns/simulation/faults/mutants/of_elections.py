@@ -1,4 +1,4 @@
-"""Mutants of the guard's rules about votes, terms, leadership transfers and membership changes (G5 to G7, G9)."""
+"""Mutants of the guard's rules about votes, terms, leadership transfers and membership changes (G5 to G7, G9, G14)."""
 
 from __future__ import annotations
 
@@ -156,3 +156,9 @@ def removed_node_is_not_told(patches: Patches) -> None:
     """A removed node never learns that it was removed."""
     patches.rewrite(Guard, "_pre_vote", ("granted, removed))]", "granted, False))]"))
     patches.replace(Roster, "is_removed_by", lambda _self, _peer, _code: False)
+
+
+@mutant("G14a", aim="stalled disks")
+def stalled_leader_stays(patches: Patches) -> None:
+    """A leader whose disk hangs keeps sending heartbeats, and does not hand leadership to a faster voter."""
+    patches.rewrite(RaftNode, "_check_disks", ('self.transfer("", lambda _error: None)', "pass"))

@@ -1,7 +1,9 @@
 """Mutants of the guard's rules about replicating the log: terms of messages, appends, acknowledgements, snapshots, and
-junk (G1 to G4, G8, G11)."""
+junk (G1 to G4, G8, G11, G15)."""
 
 from __future__ import annotations
+
+import math
 
 from kvstore.raft import guard as guard_module
 from kvstore.raft.engine import Engine
@@ -164,3 +166,9 @@ def unreadable_message_raises(patches: Patches) -> None:
 def malformed_appends_are_taken(patches: Patches) -> None:
     """An append is accepted with any entries: none, entries of the engine's own kinds, impossible terms."""
     patches.replace(guard_module, "_well_formed", lambda _message: True)
+
+
+@mutant("G15a", aim="lost tails")
+def lost_entries_are_not_resent(patches: Patches) -> None:
+    """A leader never goes back before the entries that a follower has acknowledged, even if the follower lost them."""
+    patches.replace(guard_module, "LOST_AFTER_S", math.inf)

@@ -1,5 +1,5 @@
 """Mutants of the log's durability: promises before syncs, and the write-ahead log itself (D1 to D6,
-D11, D15, D17 to D19)."""
+D11, D15, D17 to D19, D31)."""
 
 from __future__ import annotations
 
@@ -210,3 +210,9 @@ def reopened_log_is_trusted(patches: Patches) -> None:
         ("if batch_bytes := tail.position - tail.batch_start:", "if batch_bytes := 0:"),
         ("    file.sync()", "    pass"),
     )
+
+
+@mutant("D31", aim="truncated segments")
+def short_segment_is_accepted(patches: Patches) -> None:
+    """A last segment that is shorter than its allocated size is taken for a log with a torn end."""
+    patches.rewrite(Wal, "open", ("if newest.size_bytes < allocated_bytes and not is_unused:", "if False:"))

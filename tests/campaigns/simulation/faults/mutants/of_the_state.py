@@ -1,4 +1,5 @@
-"""Mutants of the state's durability: snapshots, flushes, and the owner of a data directory (D7 to D10, D13, D22)."""
+"""Mutants of the state's durability: snapshots, flushes, damage, and the owner of a data directory (D7 to D10, D13,
+D22, D32, D33)."""
 
 from __future__ import annotations
 
@@ -6,8 +7,12 @@ from kvstore.raft.flush import StateFlush
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
+from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.server import node as server_node
 from kvstore.server.node import ServerNode
+from kvstore.server.scrub import Scrub
+from kvstore.state import machine as state_machine
 from kvstore.state.machine import Machine
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
@@ -33,7 +38,9 @@ def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
 
 @mutant("D9a", aim="damaged snapshots")
 def snapshot_is_not_verified(patches: Patches) -> None:
-    """The files of a received snapshot are not compared with the checksums of its offer."""
+    """The files of a received snapshot are not compared with the checksums of its offer. D32a would find the
+    damage next, so the receiver skips that as well."""
+    patches.rewrite(SnapshotReceiver, "_verified", ("self._inspect(partial.path)", "partial.offer.checkpoint"))
     patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, partial.path, info.name) != info:", "if False:"))
 
 
@@ -41,6 +48,42 @@ def snapshot_is_not_verified(patches: Patches) -> None:
 def snapshot_is_not_synced(patches: Patches) -> None:
     """The files of a received snapshot are not synced before the pointer names them."""
     patches.rewrite(SnapshotReceiver, "_verify", ("file.sync()", "pass"))
+
+
+# --- damage -----------------------------------------------------------------------------------------------------------
+
+
+@mutant("D32a", aim="rotting senders")
+def snapshot_carries_damage(patches: Patches) -> None:
+    """Neither the sender nor the receiver of a snapshot reads its records, so damage is copied to another node."""
+    patches.rewrite(state_machine, "inspect_checkpoint", ("storage.verify()", "pass"), also=(server_node,))
+
+
+@mutant("D32b", aim="latent damage")
+def damaged_node_goes_on(patches: Patches) -> None:
+    """A node that has found damage in its state keeps serving, and never repairs it."""
+    patches.rewrite(RaftNode, "_check_disks", ("if self.machine.damage:", "if False:"))
+
+
+@mutant("D32c", aim="latent damage")
+def scrub_reads_no_files(patches: Patches) -> None:
+    """A scrub does not verify the files, so damage that no read hits stays unnoticed."""
+    patches.rewrite(Scrub, "_verify", ("self._raft.verify_state()", "pass"))
+
+
+@mutant("D33a", aim="latent damage")
+def repair_forgets_the_vote(patches: Patches) -> None:
+    """A repair also empties the log, as if the node had been wiped, but under the same node id."""
+    patches.rewrite(
+        Repair,
+        "__init__",
+        (
+            "    self._sources, self._sender =",
+            '    files.remove_tree(f"{data_dir}/wal")\n'
+            '    Wal.open(files, f"{data_dir}/wal", node_id=wal.node_id).close()\n'
+            "    self._sources, self._sender =",
+        ),
+    )
 
 
 # --- flushes ----------------------------------------------------------------------------------------------------------
@@ -66,10 +109,8 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
         StateFlush,
         "step",
         (
-            "self._env.scheduler.run_in_thread(machine.flush, self._ended)",
-            "self._env.scheduler.run_in_thread(\n"
-            "            machine.flush, lambda index, error: self._ended(machine.applied_index, error)\n"
-            "        )",
+            "self._ended)",
+            "lambda index, error: self._ended(machine.applied_index, error))",
         ),
     )
     patches.rewrite(

@@ -1,0 +1,38 @@
+"""Checks that a node reports damage only if a fault has caused it.
+
+Nodes repair a damaged state and resend lost entries by themselves. Without this check, that would hide a bug that
+damages the state or loses entries, and a false alarm would send an operator looking for a broken disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.machine import Machine
+
+RULES = {
+    "false alarm": (
+        "no scrub finds that replicas differ; no node repairs its state, or is said to have lost entries, unless a "
+        "fault has caused that"
+    ),
+}
+
+
+def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None:
+    """Judge a line of a node's log, and count it."""
+    world = machine.world
+    if event == "replicas differ":
+        world.violation("false alarm", f"{machine.name} reports that replicas differ: {fields}")
+    elif event == "repairing the damaged state" and not (machine.has_damaged_state or machine.is_rotten):
+        world.violation("false alarm", f"no fault has damaged the state of {machine.name}, but {fields['reason']}")
+    elif event == "peer has lost entries":
+        peer, raft = world.machines.get(fields["peer"]), machine.node and machine.node.raft
+        if peer is not None and raft is not None and raft.term not in peer.terms_with_losses:
+            world.violation("false alarm", f"{machine.name} reports that {peer.name} has lost entries: {fields}")
+        world.counts.resends += 1
+    elif event == "the state is repaired":
+        world.counts.repairs += 1
+    elif event == "scrub has verified all files":
+        world.counts.scrubs += 1

@@ -1,0 +1,179 @@
+"""Checks liveness while faults are happening: a healthy majority must work, whatever is wrong with the other nodes.
+
+A node is healthy if it runs and no fault affects its process or its disk. A group is healthy if its nodes are, and no
+fault affects a link between them. The check reads this from the simulated machines and network, ten times a second.
+
+- **writes during faults**: if the same majority of the voters has been healthy for `HEALTHY_S`, a write has succeeded
+  within the last `WRITE_S`. The writes come from a real client that no fault affects. Every new fault on the leader
+  restarts the `WRITE_S`, because no algorithm makes progress if each new leader is struck in turn. A leader that stays
+  sick gets no more time.
+- **catching up**: if a leader and a member have been a healthy group for `CATCH_UP_S` of the leader's term, the member
+  has applied everything that was committed when that time began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection
+from itertools import combinations, combinations_with_replacement
+from typing import TYPE_CHECKING
+
+from kvstore.protocol.errors import KvError
+from tests.campaigns.simulation.cluster.clients import SimulatedConnector
+
+if TYPE_CHECKING:
+    from kvstore.raft.model.members import Configuration
+    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.cluster.world import World
+
+RULES = {
+    "writes during faults": "while a majority is healthy and connected, writes succeed, whatever the other nodes do",
+    "catching up": "a healthy member catches up with a healthy leader, without waiting for another election",
+}
+# The longest outage that the failure of a leader may cause.
+WRITE_S = 5.0
+# Before that time counts, a majority gets 5 s to recover from its own faults: its nodes need up to 4 s to reconnect,
+# and a snapshot that failed is sent again after 5 s.
+HEALTHY_S = 5.0 + WRITE_S
+# The same 5 s, and as long again for the entries or the snapshot.
+CATCH_UP_S = 10.0
+# The pause between two writes of the check: short compared with `WRITE_S`, and few writes compared with the workloads.
+_PAUSE_S = 0.5
+
+
+class Progress:
+    """Call `begin` when the faults begin, and `sample` regularly until they end."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        # Since when two nodes have been a healthy group, by their sorted names. A node is also paired with itself.
+        self._healthy_since: dict[tuple[str, str], float] = {}
+        self._rafts: dict[str, object] = {}  # to notice a restart between two samples
+        self._waiting_since = 0.0  # the last successful write, or the last fault on a leader
+        self._leader: Machine | None = None
+        self._leader_faults: set[str] = set()
+        # (leader, term, member) -> the time at which the member must have applied an index, and that index
+        self._targets: dict[tuple[str, int, str], tuple[float, int]] = {}
+
+    def begin(self) -> None:
+        self._note_health(since_s=-math.inf)  # no fault has happened that anybody could have to recover from
+        self._waiting_since = self._world.time.now_s
+        self._world.spawn(self._write())
+
+    async def _write(self) -> None:
+        world = self._world
+        client = world.client(SimulatedConnector(world, "progress"))
+        while not world.is_over:
+            try:
+                await client.put(b"progress", b"", timeout=WRITE_S)
+            except KvError as error:
+                world.story.tell("checks", "a write failed", code=error.code)
+            else:
+                self._waiting_since = world.time.now_s
+            await asyncio.sleep(_PAUSE_S)
+        await client.close()
+
+    def sample(self, elapsed_s: float) -> None:
+        """Judge the present moment. `elapsed_s` is the time since the last call."""
+        self._note_health(self._world.time.now_s)
+        self._note_leader()
+        self._check_writes(elapsed_s)
+        self._check_catching_up()
+
+    def _note_health(self, since_s: float) -> None:
+        world, before = self._world, self._healthy_since
+        rafts = {name: one.node.raft for name, one in world.machines.items() if one.node and not one.faults()}
+        restarted = {name for name, raft in rafts.items() if self._rafts.get(name) is not raft}
+        self._rafts = dict(rafts)
+        self._healthy_since = {
+            pair: before.get(pair, since_s) if restarted.isdisjoint(pair) else since_s
+            for pair in combinations_with_replacement(sorted(rafts), 2)
+            if not self._link_faults(*pair)
+        }
+
+    def _link_faults(self, one: str, other: str) -> set[str]:
+        network, found = self._world.network, set()
+        for here, there in ((one, other), (other, one)):
+            link = network.link(here, there)
+            if network.is_cut(here, there):
+                found.add(f"cut {here}>{there}")
+            if link.latency_s or link.jitter_s or link.bytes_per_s:
+                found.add(f"slow {here}>{there}")
+        return found
+
+    def _faults_around(self, machine: Machine) -> set[str]:
+        return machine.faults().union(*(self._link_faults(machine.name, other) for other in self._world.machines))
+
+    def _note_leader(self) -> None:
+        """Restart the wait for a write if a new fault has struck the last known leader."""
+        world = self._world
+        if self._leader is not None and self._faults_around(self._leader) - self._leader_faults:
+            self._waiting_since = world.time.now_s
+        self._leader = world.leader()
+        self._leader_faults = set() if self._leader is None else self._faults_around(self._leader)
+
+    def _has_been_healthy(self, names: Collection[str], for_s: float) -> bool:
+        now_s = self._world.time.now_s
+        pairs = combinations_with_replacement(sorted(names), 2)
+        return all(now_s - self._healthy_since.get(pair, math.inf) >= for_s for pair in pairs)
+
+    def _members(self, configuration: Configuration) -> set[str]:
+        """Return the members that are healthy now. Another node that has a member's name does not count."""
+        newest_id = self._world.checks.newest_id
+        return {name for name in self._rafts if configuration.holds(name, newest_id(name))}
+
+    def _healthy_majority(self, committed: Configuration) -> tuple[str, ...]:
+        """Return a group that has been healthy for `HEALTHY_S`, or none. It is a majority in the committed
+        configuration, and in every newer one that a node has in its log."""
+        checks = self._world.checks
+        newer = [
+            configuration
+            for watch in checks.watches.values()
+            for index, configuration in watch.changes
+            if watch.alive and index > checks.ledger.configuration_index
+        ]
+        names = [name for name in sorted(self._members(committed)) if self._has_been_healthy([name], HEALTHY_S)]
+        for size in range(committed.quorum, len(names) + 1):
+            for group in combinations(names, size):
+                is_majority = all(one.has_quorum(set(group)) for one in (committed, *newer))
+                if is_majority and self._has_been_healthy(group, HEALTHY_S):
+                    return group
+        return ()
+
+    def _check_writes(self, elapsed_s: float) -> None:
+        world = self._world
+        committed = world.checks.ledger.configuration
+        if committed is None or not (majority := self._healthy_majority(committed)):
+            return
+        world.counts.judged_s += elapsed_s
+        if not self._has_been_healthy(committed.voters, 0.0):
+            world.counts.judged_degraded_s += elapsed_s
+        if world.time.now_s - self._waiting_since > WRITE_S:
+            sick = {name: sorted(faults) for name, one in world.machines.items() if (faults := one.faults())}
+            world.violation(
+                "writes during faults",
+                f"{' '.join(majority)} have been healthy and connected for {HEALTHY_S:.0f} s, but no write has "
+                f"succeeded for {WRITE_S:.0f} s; faults: {sick}; {world.states()}",
+            )
+
+    def _check_catching_up(self) -> None:
+        world, leader, ledger = self._world, self._leader, self._world.checks.ledger
+        before, self._targets = self._targets, {}
+        if leader is None or leader.node is None or ledger.configuration is None:
+            return
+        now_s, raft = world.time.now_s, leader.node.raft
+        for name in sorted(self._members(ledger.configuration) & {member.name for member in raft.members}):
+            node, key = world.machines[name].node, (leader.name, raft.term, name)
+            if node is None or not self._has_been_healthy([leader.name, name], 0.0):
+                continue
+            due_s, index = before.get(key, (now_s, 0))
+            if node.machine.applied_index >= index:
+                due_s, index = now_s + CATCH_UP_S, raft.committed
+            elif now_s > due_s and self._has_been_healthy([leader.name, name], CATCH_UP_S):
+                world.violation(
+                    "catching up",
+                    f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_S:.0f} s, "
+                    f"but {name} has not applied entry {index}, which was committed before; {world.states()}",
+                )
+            self._targets[key] = due_s, index

@@ -1,0 +1,50 @@
+"""Decides when a node may lose the end of its log without noticing.
+
+A corrupt last batch looks like a torn write, and a disk that was rolled back looks like a node that was down for
+longer. Raft assumes that neither happens: a node that has forgotten an acknowledgement or a vote can help to elect a
+leader that lacks committed entries. So the simulation injects such a loss only where it cannot break a promise, and
+all checks of safety stay in force.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.campaigns.simulation.checks.disk_log import DurableLog
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.world import World
+    from tests.support.fakes.files import FaultyFiles
+
+
+def is_held_by_the_others(world: World, log: DurableLog) -> bool:
+    """Return whether a majority without this node has all its entries on intact disks, in every configuration that may
+    count. That includes uncommitted entries, because a leader may still count their acknowledgements."""
+    checks = world.checks
+    if checks.ledger.configuration is None or not log.terms:
+        return False
+    intact = {name for name, one in world.machines.items() if one.is_intact} - {log.name}
+    for configuration in (checks.ledger.configuration, *checks.uncommitted_configurations()):
+        holders = {
+            member.name
+            for member in configuration.members
+            if member.name in intact
+            and member.node_id == checks.newest_id(member.name)
+            and (disk := checks.disk_of(member.name, member.node_id)) is not None
+            and _holds(world, disk, log.last, log.terms[-1])
+        }
+        if not configuration.has_quorum(holders):
+            return False
+    return True
+
+
+def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
+    """Return whether a disk has this entry. Its state covers only the committed entries before its log."""
+    return disk.holds(index, term) and (index >= disk.first or world.checks.ledger.is_committed(index, term))
+
+
+def has_the_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
+    """Return whether an earlier copy of a node's disk has the term and the vote that its log has now."""
+    earlier = DurableLog(copy, log.directory, log.name, log.node_id, lambda _index, _term, _payload: None)
+    earlier.refresh()
+    return bool(earlier.terms) and (earlier.term, earlier.voted_for) == (log.term, log.voted_for)

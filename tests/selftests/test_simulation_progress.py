@@ -1,0 +1,131 @@
+"""Tests the checks of liveness during faults and of false alarms, with scripted faults instead of random ones."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from kvstore.raft.node import RaftNode
+from tests.campaigns.simulation.checks.progress import CATCH_UP_S, WRITE_S
+from tests.campaigns.simulation.cluster import world as world_module
+from tests.campaigns.simulation.cluster.machine import Machine
+from tests.campaigns.simulation.cluster.world import World, run
+from tests.campaigns.simulation.faults import lost_tails
+from tests.campaigns.simulation.faults.nemesis import Nemesis
+from tests.campaigns.simulation.report.outcome import Options, Outcome
+
+Script = Callable[[World, Machine, Machine, Machine], Awaitable[None]]
+Play = Callable[..., Outcome]
+
+
+@pytest.fixture
+def play(monkeypatch: pytest.MonkeyPatch) -> Play:
+    """Return a function that runs three nearly idle nodes. The script gets the world, the leader and the followers."""
+
+    async def skip(*_arguments: object) -> None:
+        """Save the time of the last leadership transfer."""
+
+    monkeypatch.setattr(world_module, "check_final_transfer", skip)
+    monkeypatch.setattr(world_module, "WORKERS", 1)
+    monkeypatch.setattr(world_module, "PAUSE_S", 2.0)
+    monkeypatch.setattr(world_module, "OPERATIONS_PER_S", 0.0)
+
+    def playing(script: Script, duration_s: float, mutant: str = "") -> Outcome:
+        async def scripted(nemesis: Nemesis) -> None:
+            await asyncio.sleep(1.0)
+            world, leader = nemesis.world, nemesis.world.leader()
+            assert leader is not None
+            await script(world, leader, *(one for one in world.machines.values() if one is not leader))
+
+        monkeypatch.setattr(Nemesis, "_run", scripted)
+        return run(Options(seed=1, duration_s=1.0 + duration_s, mutant=mutant, aim="stalled disks"))
+
+    return playing
+
+
+async def hang_the_leader(world: World, leader: Machine, *_followers: Machine) -> None:
+    world.nemesis._stall_disk(leader, "stalled leader", WRITE_S + 3.0, math.inf, is_gradual=True)
+
+
+def test_a_leader_whose_disk_hangs_must_step_aside(play: Play) -> None:
+    outcome = play(hang_the_leader, WRITE_S + 2.0)
+    assert outcome.violation == ""
+    assert outcome.counts.judged_degraded_s > WRITE_S
+    assert play(hang_the_leader, WRITE_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
+
+
+def test_no_write_is_demanded_without_a_connected_majority(play: Play) -> None:
+    async def kill_one_and_cut_the_other(world: World, leader: Machine, one: Machine, other: Machine) -> None:
+        one.kill()
+        world.network.cut(other.name, leader.name, one_way=True)
+
+    outcome = play(kill_one_and_cut_the_other, WRITE_S + 2.0)
+    assert outcome.violation == ""
+    assert outcome.counts.judged_s < 1.5  # the time before the script
+
+
+async def roll_back(world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
+    copy = follower.files.copy()
+    await asyncio.sleep(1.0)
+    log = world.nemesis._crash_and_read_log(follower)
+    assert lost_tails.has_the_same_vote(log, copy)
+    follower.files.roll_back(copy)
+    world.nemesis._note_loss(log, "the disk is rolled back")
+    follower.boot()
+
+
+def test_a_follower_that_has_lost_entries_must_catch_up(play: Play) -> None:
+    outcome = play(roll_back, 4.0)
+    assert (outcome.violation, outcome.counts.resends) == ("", 1)
+    assert play(roll_back, CATCH_UP_S + 3.0, "lost_entries_are_not_resent").rule == "catching up"
+
+
+def test_no_loss_is_injected_that_could_break_a_promise(play: Play) -> None:
+    async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
+        copy = follower.files.copy()
+        other.kill()
+        await asyncio.sleep(1.0)
+        assert world.nemesis._crash_for_a_loss(follower) is None, "only the leader has its last entries as well"
+        follower.boot()
+        leader.kill()
+        other.boot()
+        await world.wait(world.leader, WRITE_S, "a leader of a new term")
+        assert not lost_tails.has_the_same_vote(world.nemesis._crash_and_read_log(follower), copy)
+
+    assert play(script, 3.0).violation == ""
+
+
+def test_lost_entries_that_no_fault_explains(play: Play) -> None:
+    async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
+        await roll_back(world, leader, follower, other)
+        follower.terms_with_losses.clear()
+
+    outcome = play(script, 4.0)
+    assert outcome.rule == "false alarm"
+    assert "has lost entries" in outcome.violation
+
+
+def test_a_repair_that_no_fault_explains(play: Play) -> None:
+    async def script(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
+        follower.note_damaged_state()
+        follower.has_damaged_state = False
+        follower.storage.damage = "a bug has written nonsense"
+
+    outcome = play(script, 1.0)
+    assert outcome.rule == "false alarm"
+    assert "a bug has written nonsense" in outcome.violation
+
+
+def test_replicas_that_are_said_to_differ(play: Play) -> None:
+    async def script(_world: World, *machines: Machine) -> None:
+        for machine in machines:
+            assert machine.node is not None
+            assert machine.process is not None
+            machine.process.run(RaftNode.compare_digest, machine.node.raft, 1, machine.name.encode())
+
+    outcome = play(script, 1.0)
+    assert outcome.rule == "false alarm"
+    assert "replicas differ" in outcome.violation
