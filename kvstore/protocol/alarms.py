@@ -13,7 +13,7 @@ SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
     DISK_STALLED: "its disk is very slow or hangs; check the disk",
-    STATE_DAMAGED: "it repairs its damaged state from a peer, or has done so; check its disk, then delete state/damaged-*",
+    STATE_DAMAGED: "it is repairing its damaged state, or has done so; check its disk, then delete state/damaged-*",
     REPLICAS_DIFFER: "the replicas have different records; `kvstore verify` shows which node to replace",
     FOLLOWER_STALLED: "it acknowledges no new entries; check that it runs, can be reached and has a working disk",
     ENTRIES_LOST: "it lost entries that it had acknowledged, and gets them again; check that its disk honours fsync",

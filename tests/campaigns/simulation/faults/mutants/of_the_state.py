@@ -56,7 +56,7 @@ def snapshot_is_not_synced(patches: Patches) -> None:
 @mutant("D32a", aim="rotting senders")
 def snapshot_carries_damage(patches: Patches) -> None:
     """Neither the sender nor the receiver of a snapshot reads its records, so damage is copied to another node."""
-    patches.rewrite(state_machine, "inspect_checkpoint", ("storage.verify()", "pass"), also=(server_node,))
+    patches.rewrite(state_machine, "inspect_checkpoint", ("storage.verify(is_cancelled)", "pass"), also=(server_node,))
 
 
 @mutant("D32b", aim="latent damage")
@@ -78,10 +78,10 @@ def repair_forgets_the_vote(patches: Patches) -> None:
         Repair,
         "__init__",
         (
-            "    self._sources, self._sender =",
+            "    self._asked = self._sender =",
             '    files.remove_tree(f"{data_dir}/wal")\n'
             '    Wal.open(files, f"{data_dir}/wal", node_id=wal.node_id).close()\n'
-            "    self._sources, self._sender =",
+            "    self._asked = self._sender =",
         ),
     )
 
