@@ -147,7 +147,7 @@ class FileStorage(InMemory):
         except OSError as error:
             raise _failed(f"writing a checkpoint to {path}", error) from error
 
-    def verify(self) -> None:
+    def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         self._check("verifying")
         if damaged := self.damaged_files():
             self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
