@@ -15,6 +15,8 @@ from pathlib import Path
 
 import google_crc32c
 
+from kvstore.system.files.private import private
+
 _BLOCK_BYTES = 32 * 1024
 _HEADER = struct.Struct("<IHB")
 _WHOLE_RECORD, _TYPE_MAX = 1, 4
@@ -59,8 +61,10 @@ def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
     masked = ((crc >> 15 | crc << 17) + 0xA282EAD8) % 2**32
     with tempfile.TemporaryDirectory(dir=path) as directory:
         os.symlink(f"../{name}", f"{directory}/{name}")
-        Path(directory, "MANIFEST-000000").write_bytes(_HEADER.pack(masked, len(fields), _WHOLE_RECORD) + fields)
-        Path(directory, "CURRENT").write_text("MANIFEST-000000\n")
+        record = _HEADER.pack(masked, len(fields), _WHOLE_RECORD) + fields
+        for file_name, content in (("MANIFEST-000000", record), ("CURRENT", b"MANIFEST-000000\n")):
+            with open(f"{directory}/{file_name}", "xb", opener=private) as file:
+                file.write(content)
         yield directory
 
 

@@ -138,7 +138,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     _run("systemctl", "restart", "caddy", *_UNITS)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
     _watch_units(_start(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
-    FIRST_ADMIN.touch(0o600)
+    replace_file(FIRST_ADMIN, b"")
     _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is open meanwhile"))
 
 
@@ -176,7 +176,7 @@ def _check() -> None:
     make_private_directory(_STAGED / "overlay")
     for name in overlay_files(Path("overlay")):
         make_private_directory((copy := _STAGED / "overlay" / name).parent)
-        copy.write_bytes(read_inside(ON_SERVER, f"overlay/{name}"))
+        replace_file(copy, read_inside(ON_SERVER, f"overlay/{name}"))
     for module in Path().glob("*.py"):
         shutil.copy(module, _STAGED)
     _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
@@ -258,7 +258,7 @@ def move(link: Path, target: Path) -> None:
             _remove(draft := Path(f"{target}.moving"))
             copy_directory(source, draft, untrusted="overlay")
             for name in overlay_files(draft / "overlay"):  # a link may have replaced the file during the copy
-                (draft / "overlay" / name).write_bytes(read_inside(source, f"overlay/{name}"))
+                replace_file(draft / "overlay" / name, read_inside(source, f"overlay/{name}"))
             if local_backups(source).exists():
                 copy_directory(local_backups(source), local_backups(target))
             os.sync()

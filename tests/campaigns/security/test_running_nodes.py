@@ -125,7 +125,7 @@ async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki
         for _ in range(2):  # many at a time, so that the first have not timed out before the last are there
             opening = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
             for _, writer in await asyncio.gather(*opening):
-                stack.callback(writer.close)
+                stack.callback(writer.transport.abort)  # `close` waits for the node, and would outlive the test
         assert b"not n9" in await response_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
 
 
