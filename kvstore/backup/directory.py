@@ -10,6 +10,7 @@ Rules:
 - Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most leftovers
   that the next start removes, and a file that is missing or cut is always noticed, also the last one.
 - The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
+- Others may be able to write to the directory, so its files are opened only with `regular`.
 - Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
   hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
 - With keys, the manifest is signed (`authentication.py`), which covers the bases and their order. Each step is also
@@ -49,7 +50,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, private
+from kvstore.system.files.private import NotRegularFile, make_private_directories, regular
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
@@ -140,13 +141,14 @@ def _names(chain: Chain) -> set[str]:
 
 
 def file_sha256(path: str) -> bytes:
-    with open(path, "rb") as file:
+    with open(path, "rb", opener=regular) as file:
         return hashlib.file_digest(file, "sha256").digest()
 
 
-def _no_symlink(path: str, flags: int) -> int:
-    """Open a private file. A planted symlink must not make the follower overwrite a file outside the directory."""
-    return private(path, flags | os.O_NOFOLLOW)
+def _frame_hash(chain: Chain, name: str, previous: bytes, body: bytes) -> bytes:
+    """Return the hash of a frame. If its signature covers the segment's name, so does the hash: a check must find a
+    moved frame even without the key that signed it."""
+    return hashlib.sha256(previous + (name.encode() if chain.salt else b"") + body).digest()
 
 
 def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, bool]:
@@ -156,8 +158,10 @@ def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, boo
     """
     advice = "Each .base file is still a whole backup: `kvstore restore` takes it by its name"
     try:
-        with open(os.path.join(path, MANIFEST), "rb") as file:
+        with open(os.path.join(path, MANIFEST), "rb", opener=regular) as file:
             first_line, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
+    except NotRegularFile:
+        raise Refused(f"{path}/{MANIFEST} is a link or a special file. {advice}", code="backup_damaged") from None
     except FileNotFoundError:
         why = f"{path} has no {MANIFEST}: it is lost, or this is not a directory of `kvstore backup --follow`. {advice}"
         raise Refused(why, code="backup_damaged") from None
@@ -168,7 +172,7 @@ def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, boo
         if msgspec.json.decode(body, type=_AnyManifest).format > FORMAT:
             raise Refused(f"a newer program has written {path}: use such a one", code="backup_format_newer")
         return msgspec.json.decode(body, type=Manifest), is_signed(trusted, signatures, "manifest", body)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Refused(f"{path}/{MANIFEST} is damaged: {error}. {advice}", code="backup_damaged") from None
 
 
@@ -202,7 +206,7 @@ class DirectoryWriter:
         self.close = release
         try:
             self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
-            if os.path.exists(os.path.join(path, MANIFEST)):
+            if os.path.lexists(os.path.join(path, MANIFEST)):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
                 why = f"the backups in {path} are encrypted: give --write-key, or use another directory"
@@ -221,7 +225,7 @@ class DirectoryWriter:
         previous = f"previous-{file_sha256(os.path.join(self.path, MANIFEST)).hex()[:8]}"
         make_private_directories(target := os.path.join(self.path, previous))
         with ExitStack() as stack:
-            stack.callback(os.close, directory := _no_symlink(target, os.O_RDONLY))
+            stack.callback(os.close, directory := os.open(target, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
             for name in (*filter(_OWN_FILE.fullmatch, set(os.listdir(self.path)) - {MANIFEST}), MANIFEST):
                 os.rename(os.path.join(self.path, name), name, dst_dir_fd=directory)
         sync_directory_of(os.path.join(target, MANIFEST))
@@ -263,9 +267,9 @@ class DirectoryWriter:
         body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
         if chain.salt:
             body = sign(self.keys, "step", chain.salt, _segment_name(chain.segment), chain.link, body) + b"\n" + body
-        link = hashlib.sha256(chain.link + body).digest()
+        link = _frame_hash(chain, _segment_name(chain.segment), chain.link, body)
         path = os.path.join(self.path, _segment_name(chain.segment))
-        with open(path, "r+b" if chain.size_bytes else "wb", opener=_no_symlink) as file:
+        with open(path, "r+b" if chain.size_bytes else "wb", opener=regular) as file:
             if file.seek(0, os.SEEK_END) != chain.size_bytes:
                 raise OSError(errno.EIO, "another program has changed the last segment", path)
             file.write(len(body).to_bytes(4, "big") + link + body)
@@ -316,7 +320,7 @@ class DirectoryWriter:
                 os.remove(os.path.join(self.path, name))
         for chain in self.manifest.chains:
             if chain.bases and self._size_of_last(chain) > chain.size_bytes:
-                with open(os.path.join(self.path, _segment_name(chain.segment)), "r+b", opener=_no_symlink) as file:
+                with open(os.path.join(self.path, _segment_name(chain.segment)), "r+b", opener=regular) as file:
                     file.truncate(chain.size_bytes)
 
     def lost_file(self) -> str:
@@ -548,7 +552,9 @@ class DirectoryReader:
 
     def _opened(self, name: str) -> BufferedReader:
         try:
-            return open(os.path.join(self._path, name), "rb")
+            return open(os.path.join(self._path, name), "rb", opener=regular)
+        except NotRegularFile:
+            raise self._damaged(name, "is a link or a special file") from None
         except FileNotFoundError:
             raise self._damaged(name, "is missing") from None
 
@@ -586,14 +592,17 @@ class DirectoryReader:
     def _frames(self, chain: Chain, base: Base) -> Iterator[tuple[str, bytes]]:
         """Yield the file and the body of each frame, from the beginning of a base to the end of its chain."""
         link, name = base.link, ""
+        base_links = {one.segment: one.link for one in chain.bases}
         for segment in range(base.segment, chain.segment + 1):
             before, name = name, _segment_name(segment)
+            if link != base_links.get(segment, link):  # a restore from that base would fail
+                raise self._damaged(before, f"is cut, or does not end as {MANIFEST} says")
             with self._opened(name) as file:
                 end = chain.size_bytes if segment == chain.segment else os.fstat(file.fileno()).st_size
                 while (offset := file.tell()) < end or not offset:
                     frame = file.read(_FRAME_BYTES)
                     body = file.read(min(int.from_bytes(frame[:4], "big"), _STEP_BYTES_MAX))
-                    position, link = (chain.salt, name, link), hashlib.sha256(link + body).digest()
+                    position, link = (chain.salt, name, link), _frame_hash(chain, name, link, body)
                     if link != frame[4:] or len(body) != int.from_bytes(frame[:4], "big"):
                         other = f", or {before} is cut" if before and not offset else ""
                         raise self._damaged(name, f"is cut or damaged at offset {offset}{other}")

@@ -29,7 +29,7 @@ from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
 from kvstore.system.dialling import Dialler
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories
+from kvstore.system.files.private import make_private_directories, regular
 from kvstore.system.sockets import keep_alive
 from kvstore.system.tls.transport import Acceptor, Check, Refusal, Room, Tls, TlsStream
 from kvstore.system.tls.x509 import Purpose
@@ -498,7 +498,7 @@ class SystemFiles:
         disk.sync_directory(path)
 
     def lock(self, path: str) -> Callable[[], None] | None:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = regular(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -99,7 +99,7 @@ def sync_file(handle: int) -> None:
 
 def sync_directory(directory: Path) -> None:
     """Sync a directory, so that a new file in it still exists after a power failure. Raises OSError."""
-    handle = os.open(directory, os.O_RDONLY)
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_file(handle)
     finally:

@@ -15,6 +15,15 @@ from kvstore.backup.changes import Step, TimedCommit
 from kvstore.protocol.model import Commit, Record
 
 
+def split_frames(segment: bytes) -> list[bytes]:
+    frames = []
+    while segment:
+        end = 36 + int.from_bytes(segment[:4], "big")
+        frames.append(segment[:end])
+        segment = segment[end:]
+    return frames
+
+
 class Forger:
     """Rewrites the last segment and the manifest, with correct hashes. The directory must have a single segment."""
 
@@ -23,12 +32,7 @@ class Forger:
         first_line, body = (path / "MANIFEST").read_bytes().splitlines()
         self.signatures, self.manifest = first_line[64:], json.loads(body)
         self.chain = self.manifest["chains"][-1]
-        self.steps: list[bytes] = []
-        rest = self._segment.read_bytes()[: self.chain["size_bytes"]]
-        while rest:
-            end = 36 + int.from_bytes(rest[:4], "big")
-            self.steps.append(rest[36:end])
-            rest = rest[end:]
+        self.steps = [frame[36:] for frame in split_frames(self._segment.read_bytes()[: self.chain["size_bytes"]])]
 
     def step(self, revision: int) -> bytes:
         """Return a plaintext step that writes the record `admin` at a revision."""
@@ -39,8 +43,9 @@ class Forger:
 
     def write_steps(self, steps: Sequence[bytes]) -> None:
         link = frames = b""
+        name = self._segment.name.encode() if self.chain.get("salt") else b""
         for body in steps:
-            link = hashlib.sha256(link + body).digest()
+            link = hashlib.sha256(link + name + body).digest()
             frames += len(body).to_bytes(4, "big") + link + body
         self._segment.write_bytes(frames)
         self.chain.update(size_bytes=len(frames), link=base64.b64encode(link).decode())

@@ -7,6 +7,7 @@ for the services, which may not import this.)
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import stat
@@ -20,6 +21,25 @@ _SECRET_BYTES_MAX = 4096
 def private(path: str, flags: int) -> int:
     """Open a file, for `open(path, mode, opener=private)`. If that makes the file, only its owner can use it."""
     return os.open(path, flags, 0o600)
+
+
+class NotRegularFile(OSError):
+    """A path names a symbolic link, a directory or a special file."""
+
+
+def regular(path: str, flags: int) -> int:
+    """Open a file like `private`, in a directory that others can write to. Raises `NotRegularFile`, because a link
+    could lead to any file of this machine, and a named pipe would block for ever."""
+    try:
+        handle = private(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except OSError as error:
+        if error.errno not in (errno.ELOOP, errno.ENXIO):  # a link; a socket, or a pipe without a reader
+            raise
+    else:
+        if stat.S_ISREG(os.fstat(handle).st_mode):
+            return handle
+        os.close(handle)
+    raise NotRegularFile(errno.EINVAL, "symbolic links and special files are not allowed here", path)
 
 
 def make_private_directories(path: str) -> None:

@@ -17,9 +17,12 @@ from __future__ import annotations
 
 import hashlib
 import io
+import os
 import re
+import stat
+from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile
 
 import msgspec
@@ -38,6 +41,32 @@ MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
 _SAVED: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
 _MANIFEST: Final = "store/MANIFEST"
 _BYTES_MAX: Final = 100 * 2**20  # the files are packed in memory, and again after each erasure
+_READ_BYTES_MAX: Final = 2 * _BYTES_MAX  # leaves room for the headers of zip and age
+_TimeMs = Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # a later time may not be a valid date
+
+
+class _Base(msgspec.Struct):
+    time_ms: _TimeMs
+
+
+class _Chain(msgspec.Struct):
+    time_ms: _TimeMs
+    bases: list[_Base]
+
+
+class _Manifest(msgspec.Struct):
+    chains: list[_Chain]
+
+
+def read_untrusted(path: Path) -> bytes:
+    """Return a file of the backups, which anybody may have planted. Raises OSError and `kvstore.StartupError`.
+
+    Unlike `read_inside`, this accepts hard links, because tools such as rsnapshot make them."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+        if not stat.S_ISREG((found := os.fstat(file.fileno())).st_mode) or found.st_size > _READ_BYTES_MAX:
+            why = f"{path} is a special file, or too large for a backup: get it from a copy, or move it away"
+            raise kvstore.StartupError(why, code="backup_damaged")
+        return file.read(found.st_size)
 
 
 def make_keys(folder: Path) -> None:
@@ -82,7 +111,7 @@ class Keys:
     def unpack(self, path: Path) -> dict[str, bytes]:
         """Return the files of an archive, by name. Raises OSError and `kvstore.StartupError`."""
         try:
-            with ZipFile(io.BytesIO(pyrage.decrypt(path.read_bytes(), [self._of_files]))) as archive:
+            with ZipFile(io.BytesIO(pyrage.decrypt(read_untrusted(path), [self._of_files]))) as archive:
                 if foreign := [name for name in archive.namelist() if not _is_saved(Path(name))]:
                     raise pyrage.DecryptError(f"no shop saves a file named {foreign[0]!r}")
                 return {name: archive.read(name) for name in archive.namelist()} | {SAVED_AT: archive.comment or b"0"}
@@ -125,13 +154,14 @@ class Generation(NamedTuple):
         manifest = path / _MANIFEST
         if not any(manifest.parent.glob("*.base")) and not manifest.exists():
             return cls(0, 0, path)
-        checksum, _, body = (manifest.read_bytes() if manifest.exists() else b"").partition(b"\n")
-        if checksum.partition(b" ")[0] != hashlib.sha256(body).hexdigest().encode():
-            advice = f"Get it from a copy, or restore from the last .base file beside it, or else move {path} away"
-            raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
-        if whole := [chain for chain in msgspec.json.decode(body)["chains"] if chain["bases"]]:
-            return cls(whole[-1]["time_ms"], whole[0]["bases"][0]["time_ms"], path, len(whole))
-        return cls(0, 0, path)
+        checksum, _, body = (read_untrusted(manifest) if manifest.exists() else b"").partition(b"\n")
+        if checksum.partition(b" ")[0] == hashlib.sha256(body).hexdigest().encode():
+            with suppress(msgspec.DecodeError, RecursionError):  # anybody can compute the checksum
+                if whole := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
+                    return cls(whole[-1].time_ms, whole[0].bases[0].time_ms, path, len(whole))
+                return cls(0, 0, path)
+        advice = f"Get it from a copy, or restore from the last .base file beside it, or else move {path} away"
+        raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
 
 
 def is_restorable(generation: Path) -> bool:

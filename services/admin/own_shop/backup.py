@@ -14,7 +14,7 @@ import shutil
 import signal
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -44,7 +44,7 @@ from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.telemetry.logs import configure_logs
-from services.shared.untrusted_files import read_inside
+from services.shared.untrusted_files import open_inside, read_inside
 
 _DAY_S: Final = 24 * 3600
 # A generation has data of up to 8 days before its end, and stays for 7 more. Erasure is promised in 30.
@@ -54,6 +54,7 @@ _RETRY_S: Final = 10.0  # from the start of one attempt to the next, because eac
 _GENERATIONS_MAX: Final = 4  # of one cluster: a bad disk fails each check, and must not be filled with new ones
 _DAMAGE_SHOWN_S: Final = 180.0  # after the repair, so that the order service sees it twice, and alerts the owner
 _REPAIR: Final = "repair"  # this file is in a new generation until then, so a restart does not hide the damage
+_GENERATION: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
 
 log = structlog.get_logger("services.backup")
@@ -97,6 +98,7 @@ class Backup:
 
     async def _follow(self, store: kvstore.Client, generation: Path) -> None:
         require_disk(self._target, self._local)
+        _refuse_links(generation)
         try:
             Generation.read(generation)
         except (OSError, kvstore.StartupError):  # the follower would refuse this manifest for ever
@@ -110,6 +112,7 @@ class Backup:
             last_problem, label = "", 0
             while follower.returncode is None:
                 require_disk(self._target, self._local)
+                _refuse_links(generation)
                 problem = self.save_files(generation)  # the store is still saved if this fails
                 if label != self._saved_ms:
                     follower.stdin.write(b"%d\n" % (label := self._saved_ms))
@@ -177,6 +180,7 @@ class Backup:
 
     async def check(self, generation: Path) -> None:
         """Decrypt and read a whole generation. Raises OSError and `kvstore.StartupError`."""
+        _refuse_links(generation)
         newest_ms = self._saved_ms
         times = [(await asyncio.to_thread(self._keys.unpack, one))[SAVED_AT] for one in archives_in(generation)]
         options = ("--identity", self._folder / KEYS)
@@ -192,13 +196,15 @@ class Backup:
     def expire(self, current: Path) -> None:
         """Delete old archives, and the generations that nobody has written for `_KEEP_S`. Raises OSError."""
         for archive in archives_in(current)[_KEEP_S // _DAY_S + 1 :]:
-            archive.unlink()
+            _delete(os.unlink, current.parents[1], archive)
         if not any(map(_has_whole_period, series_of(current))):
             return  # a wrong restore can still be undone, also after a long outage, or with a clock that is ahead
         for other in {*current.parent.glob("*/"), *self._local.glob(f"{self._keys.shop}/*/")}:
+            if other.is_symlink() or not _GENERATION.fullmatch(other.name):
+                continue
             written_s = max(path.stat().st_mtime for path in (other, *other.glob("store")))
             if not other.samefile(current) and written_s < time.time() - _KEEP_S:
-                shutil.rmtree(other)
+                _delete(shutil.rmtree, other.parents[1], other)
 
     @asynccontextmanager
     async def _kvstore(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
@@ -235,13 +241,31 @@ def require_disk(target: Path, local: Path) -> None:
             replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
 
 
+def _refuse_links(generation: Path) -> None:
+    """Raise `kvstore.StartupError` if a directory of a generation was replaced, so that writes would go elsewhere."""
+    for path in (generation.parent, generation, generation / "store"):
+        if path.is_symlink() or (path.exists() and not path.is_dir()):
+            raise kvstore.StartupError(f"{path} is a link or a file, not a directory: delete it", code="backup_damaged")
+
+
+def _delete(remove: Callable[..., None], root: Path, path: Path) -> None:
+    """Call `remove` for a path, following no link below `root`, even one that is planted meanwhile. Raises OSError."""
+    parent = open_inside(root, path.parent.relative_to(root))
+    try:
+        remove(path.name, dir_fd=parent)
+    finally:
+        os.close(parent)
+
+
 def _replace(generation: Path) -> bool:
-    """Make the successor of a damaged generation. Return False if there is no room for it. Raises OSError."""
+    """Make the successor of a damaged generation. Return False if there is no room for it. Raises OSError and
+    `kvstore.StartupError`."""
     base_bytes = max((base.stat().st_size for base in generation.glob("store/*.base")), default=0)
     # Twice the size, because the store has grown since that base, and changes follow.
     if len(series_of(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
         return False
-    make_private_directory(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
+    _refuse_links(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
+    make_private_directory(successor)
     replace_file(successor / _REPAIR, b"")
     return True
 

@@ -6,6 +6,7 @@ command can be killed at any moment, and run again.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -31,6 +32,7 @@ from services.admin.own_shop.archive import (
     archives_in,
     is_restorable,
     number_of,
+    read_untrusted,
     series_of,
 )
 from services.admin.own_shop.folder import (
@@ -176,8 +178,8 @@ def _refuse_running(backups: Path) -> None:
     def manifests() -> set[bytes]:
         found = set()
         for path in backups.glob("*/store/MANIFEST"):
-            with suppress(OSError):  # a base can be restored without it
-                found.add(path.read_bytes())
+            with suppress(OSError, kvstore.StartupError):  # a base can be restored without it
+                found.add(hashlib.sha256(read_untrusted(path)).digest())
         return found
 
     before = manifests()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +24,7 @@ from kvstore.backup.encryption import encrypter
 from kvstore.cli.main import run
 from tests.kvstore.backup.test_follow import Site, quick_followers, site
 from tests.kvstore.cli.test_encrypted_backups import key
-from tests.support.forgery import Forger
+from tests.support.forgery import Forger, split_frames
 from tests.support.patience import PATIENCE_S
 
 __all__ = ["quick_followers", "site"]
@@ -213,6 +216,56 @@ async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, 
         with pytest.raises(OSError, match="symbolic links"):
             writer.remove_unused() if segment == 1 else writer.append(Step(1, 0, 0, 0, 0, (), (), None))
     assert victim.read_bytes() == content
+
+
+async def test_the_follower_creates_no_lock_through_a_symlink(site: Site) -> None:
+    site.backups.mkdir()
+    (site.backups / "LOCK").symlink_to(victim := site.path / "victim")
+    with pytest.raises(OSError, match="symbolic links"):
+        await site.catch_up()
+    assert not victim.exists()
+
+
+@pytest.mark.parametrize("name", ["MANIFEST", "000000000001.base", "000000000001.log"])
+async def test_a_link_or_a_named_pipe_is_damage(site: Site, owner: Owner, name: str) -> None:
+    await site.catch_up(owner.key)
+    (link := site.path / "link").symlink_to(site.backups)
+    os.link(path := site.backups / name, copy := site.path / "copy")
+    owner.check(link)  # the user may name a link, and snapshots made with `cp -al` have hard links
+    for plant in (partial(os.symlink, copy), os.mkfifo, os.mkdir):
+        path.unlink()
+        plant(path)
+        owner.refuses(site.backups, "backup_damaged")
+
+
+@pytest.mark.parametrize("body", [b'{"a":' + b"[" * 100_000, b'{"format":3,"label":"\xff"}'], ids=["deep", "binary"])
+async def test_a_malformed_manifest_is_damage(site: Site, owner: Owner, body: bytes) -> None:
+    site.backups.mkdir()
+    (site.backups / "MANIFEST").write_bytes(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
+    owner.refuses(site.backups, "backup_damaged")
+
+
+@pytest.mark.parametrize(("is_signed", "is_at_base"), [(True, True), (True, False), (False, True)])
+async def test_a_frame_that_is_moved_to_another_segment_fails_the_check(
+    site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch, is_signed: bool, is_at_base: bool
+) -> None:
+    keys = [owner.key] * is_signed
+    for segment in range(3):
+        with monkeypatch.context() as patched:
+            if not is_at_base:
+                patched.setattr(directory, "SEGMENT_BYTES", 1)
+            await site.kv.add(b"count", 1)
+            await site.catch_up(*keys, new_base=is_at_base and segment > 0)
+        await site.kv.add(b"count", 1)
+        await site.catch_up(*keys)
+    check = ("backup", "--check", str(site.backups), *(f"--write-key={key}" for key in keys))
+    owner.run(*check)
+    paths = sorted(site.backups.glob("*.log"))[:-1]  # the manifest has the size of the last one
+    frames = {path: split_frames(path.read_bytes()) for path in paths}
+    before, after = next(pair for pair in pairwise(paths) if len(frames[pair[1]]) > 1)
+    before.write_bytes(b"".join([*frames[before], frames[after][0]]))
+    after.write_bytes(b"".join(frames[after][1:]))
+    assert "backup_damaged" in owner.run(*check, code=1)
 
 
 async def test_a_key_is_replaced_within_one_chain(site: Site, owner: Owner, capsys: pytest.CaptureFixture[str]) -> None:

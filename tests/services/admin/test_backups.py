@@ -368,7 +368,7 @@ async def test_a_generation_is_replaced_only_if_that_helps(
 
 @pytest.mark.parametrize("has_manifests", [True, False])
 def test_further_failures_do_not_keep_a_damaged_generation(machine: Machine, has_manifests: bool) -> None:
-    series = [machine.disk / f"cluster{suffix}" for suffix in ("", ".1", ".2")]
+    series = [machine.disk / f"cluster-0123abcd{suffix}" for suffix in ("", ".1", ".2")]
     for generation, days_ago in zip(series, (15, 8, 2), strict=True):
         write_manifest(generation, days_ago)
         if not has_manifests and generation != series[-1]:
@@ -423,21 +423,22 @@ def test_a_disk_that_is_mounted_late_is_not_overwritten(machine: Machine, monkey
 
 def test_only_old_backups_of_this_shop_expire(machine: Machine) -> None:
     own = machine.disk / machine.keys.shop
-    stay = [own / "recent", own / "current", machine.disk / "shop-other/old"]
-    expire = [own / "old", machine.path / "shop-backups" / own.name / "current"]
+    recent, current, old = (own / f"{name}-0123abcd" for name in ("recent", "current", "old"))
+    stay = [recent, current, own / "photos", machine.disk / "shop-other" / old.name]
+    expire = [old, machine.path / "shop-backups" / own.name / current.name]
     for path in stay + expire:
         (path / "store").mkdir(parents=True)
         for one in (path, path / "store"):
-            os.utime(one, (0, now_ms() / 1000 - 86_400 * (6.9 if path.name == "recent" else 7.1)))
+            os.utime(one, (0, now_ms() / 1000 - 86_400 * (6.9 if path == recent else 7.1)))
     for day in range(10, 20):
-        (own / f"current/files-2030-01-{day}.zip.age").touch()
-    write_manifest(own / "current", days_ago=6.9)
-    machine.backup.expire(own / "current")
+        (current / f"files-2030-01-{day}.zip.age").touch()
+    write_manifest(current, days_ago=6.9)
+    machine.backup.expire(current)
     assert all(path.exists() for path in expire)
-    write_manifest(own / "current", days_ago=7.1)
-    machine.backup.expire(own / "current")
+    write_manifest(current, days_ago=7.1)
+    machine.backup.expire(current)
     assert [path for path in stay + expire if path.exists()] == stay
-    assert archives_in(own / "current")[-1].name == "files-2030-01-12.zip.age"
+    assert archives_in(current)[-1].name == "files-2030-01-12.zip.age"
 
 
 def test_a_lost_key_replaces_nothing(machine: Machine) -> None:

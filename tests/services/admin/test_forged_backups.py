@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import os
+import shutil
+from pathlib import Path
 
 import pyrage
 import pytest
 
 import kvstore
 from services.admin.own_shop import backup
-from services.admin.own_shop.archive import ERASURES, archives_in
+from services.admin.own_shop.archive import ERASURES, Generation, archives_in
 from services.admin.own_shop.folder import SETTINGS, set_aside
 from services.shared.store.ids import now_ms
-from tests.services.admin.test_backups import Machine, machine
+from tests.services.admin.test_backups import Machine, machine, write_manifest
 from tests.support.forgery import Forger
+from tests.support.patience import PATIENCE_S
 
 __all__ = ["machine"]
 
@@ -53,3 +58,62 @@ def test_the_generation_of_an_earlier_release_is_not_continued(machine: Machine)
     place = hashlib.sha256(bytes(backup._mount_point(machine.disk)) + bytes(machine.disk)).hexdigest()[:8]
     (old := machine.disk / machine.keys.shop / f"cluster-{place}").mkdir(parents=True)
     assert machine.backup.generation("cluster").stem != old.stem
+
+
+@pytest.mark.parametrize("linked", ["..", ".", "store"])
+async def test_nothing_is_written_through_a_linked_directory(
+    machine: Machine, store: kvstore.Client, linked: str
+) -> None:
+    generation = machine.backup.generation("cluster")
+    (link := (generation / linked).resolve()).parent.mkdir(parents=True, exist_ok=True)
+    (home := machine.path / "home").mkdir()
+    link.symlink_to(home)
+    with pytest.raises(kvstore.StartupError, match="is a link"):
+        await asyncio.wait_for(machine.backup._follow(store, generation), PATIENCE_S)
+    assert not any(home.iterdir())
+
+
+def test_nothing_expires_through_a_link_that_is_planted_meanwhile(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=8)
+    (victim := machine.path / "home/old-0123abcd").mkdir(parents=True)
+    (victim.parent / generation.name).mkdir()
+    os.utime(victim, (0, 0))
+
+    def plant(_: Path) -> bool:
+        shutil.rmtree(generation.parent)
+        generation.parent.symlink_to(victim.parent)
+        return True
+
+    monkeypatch.setattr(backup, "_has_whole_period", plant)
+    with pytest.raises(OSError, match="is a link"):
+        machine.backup.expire(generation)
+    assert victim.exists()
+
+
+@pytest.mark.parametrize("name", ["files-2030-01-01.zip.age", "store/MANIFEST"])
+def test_neither_a_huge_file_nor_a_named_pipe_is_read(machine: Machine, name: str) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
+    assert machine.backup.save_files(generation) == ""
+    with (path := generation / name).open("wb") as file:
+        file.truncate(201 * 2**20)
+    assert "too large" in machine.restore(code=1)
+    path.unlink()
+    os.mkfifo(path)
+    with pytest.raises(kvstore.StartupError, match="backup_damaged"):
+        Generation.read(generation) if path.name == "MANIFEST" else machine.keys.unpack(path)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"{}", b"no JSON", b'{"a":' + b"[" * 100_000, b'{"chains":[{"time_ms":%d,"bases":[{"time_ms":1}]}]}' % 2**62],
+    ids=["empty", "text", "deep", "no date"],
+)
+async def test_a_malformed_manifest_is_replaced(machine: Machine, store: kvstore.Client, body: bytes) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
+    (generation / "store/MANIFEST").write_bytes(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
+    assert "is missing or damaged" in machine.restore(code=1)
+    with pytest.raises(kvstore.StartupError, match="backup_damaged"):
+        await machine.backup._follow(store, generation)
+    assert machine.backup.generation("cluster") == generation.with_suffix(".1")
