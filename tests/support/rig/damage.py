@@ -52,7 +52,7 @@ class TableDamage:
 
         async def is_quiet() -> bool:
             status = await self._cluster.status(name)
-            return status is not None and alarm not in status.alarms
+            return status is not None and alarm not in status.alarms and not await has_alarm()  # peers raise it too
 
         await self.found()
         await until(is_repaired, _REPAIR_S, f"{name} repairs itself", _POLL_S)
