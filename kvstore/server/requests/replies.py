@@ -54,7 +54,8 @@ def not_leading(raft: RaftNode) -> Unavailable:
     """Return why this node takes no writes now."""
     failure = raft.failure
     if failure is not None:
-        code = "storage_failed" if failure.code == "storage_failed" else "unavailable"
+        # Any other failure, such as a removal, ends the process. With either code, a client looks for another leader.
+        code = "storage_failed" if failure.code == "storage_failed" else "shutting_down"
         return Unavailable(failure.message, code=code)
     if raft.leader and not raft.is_leader:
         return Unavailable(f"{raft.leader} leads, not this node; send it there", code="not_leader")
