@@ -99,7 +99,7 @@ GROUPS: Final = {
             "audit", f"{_RUN}.security.packages", 1, install="make .venv/installed-to-audit",
             skip_reason="the vulnerability database cannot be reached",
         ),
-        Campaign("deploy-drill", f"{_RUN}.drill", 2),
+        Campaign("deploy-drill", f"{_RUN}.drill", 5),
         Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
         Campaign(
             "one-machine", f"{_RUN}.one_machine", 12,
