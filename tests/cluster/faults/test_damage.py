@@ -262,7 +262,7 @@ async def test_a_node_that_waits_for_its_repair_says_so_and_can_be_stopped(tmp_p
             while not node.has_logged("waiting for a snapshot"):
                 with pytest.raises(kvstore.Unavailable):
                     await client.get(KEY, level="local")
-            with pytest.raises(kvstore.Unavailable, match="has stopped serving: the state in .* is damaged"):
+            with pytest.raises(kvstore.Unavailable, match=r"has stopped serving: the state in .* is damaged"):
                 await client.get(KEY, level="local")
         assert await node.terminate() == 0
         assert not list(node.data_dir.glob("state/damaged-*"))
