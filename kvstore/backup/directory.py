@@ -10,7 +10,8 @@ Rules:
 - Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most leftovers
   that the next start removes, and a file that is missing or cut is always noticed, also the last one.
 - The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
-- Others may be able to write to the directory, so its files are opened only with `regular`.
+- Others may be able to write to the directory, so its files are opened only with `regular`. The follower reaches them
+  through a descriptor of the directory, because a symbolic link could replace the directory itself.
 - Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
   hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
 - With keys, the manifest is signed (`authentication.py`), which covers the bases and their order. Each step is also
@@ -31,7 +32,7 @@ import shutil
 import stat
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from io import BufferedReader
 from itertools import pairwise
@@ -50,7 +51,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
-from kvstore.system.files.private import NotRegularFile, make_private_directories, regular
+from kvstore.system.files.private import NotRegularFile, open_real_directory, regular
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
@@ -140,11 +141,6 @@ def _names(chain: Chain) -> set[str]:
     return {*map(_segment_name, segments), *(_base_name(base.segment) for base in chain.bases)}
 
 
-def file_sha256(path: str) -> bytes:
-    with open(path, "rb", opener=regular) as file:
-        return hashlib.file_digest(file, "sha256").digest()
-
-
 def _frame_hash(chain: Chain, name: str, previous: bytes, body: bytes) -> bytes:
     """Return the hash of a frame. If its signature covers the segment's name, so does the hash: a check must find a
     moved frame even without the key that signed it."""
@@ -192,53 +188,64 @@ class DirectoryWriter:
         self._is_closed = False  # the last segment
         self.keys, self.recipients = keys, tuple(sorted({key.recipient for key in keys}))
         self._encrypt = encrypter(keys) if keys else bytes
-        make_private_directories(path)
-        sync_directory_of(path)
-        found = [name for name in os.listdir(path) if name not in ("LOCK", "lost+found") and not name.endswith(".part")]
-        found = [name for name in found if not _PREVIOUS.fullmatch(name)]
-        if found and MANIFEST not in found:
-            why = f"{path} has other files ({found[0]}) and no {MANIFEST}: use an empty directory"
-            raise StartupError(why, code="data_dir_not_empty")
-        release = SystemFiles().lock(os.path.join(path, "LOCK"))
-        if release is None:
-            why = f"another `kvstore backup --follow` uses {path}: stop it, or use another directory"
-            raise StartupError(why, code="data_dir_in_use")
-        self.close = release
-        try:
+        with ExitStack() as stack:
+            try:
+                self.dir_fd = open_real_directory(path)
+            except NotADirectoryError:
+                why = f"a part of {path} is a symbolic link or a file. If you trust it, use {os.path.realpath(path)}"
+                raise StartupError(why, code="backup_damaged") from None
+            stack.callback(os.close, self.dir_fd)
+            self._opener = partial(regular, dir_fd=self.dir_fd)
+            sync_directory_of(path)
+            found = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
+            found = [name for name in found if not (name.endswith(".part") or _PREVIOUS.fullmatch(name))]
+            if found and MANIFEST not in found:
+                why = f"{path} has other files ({found[0]}) and no {MANIFEST}: use an empty directory"
+                raise StartupError(why, code="data_dir_not_empty")
+            if (release := SystemFiles().lock("LOCK", self.dir_fd)) is None:
+                why = f"another `kvstore backup --follow` uses {path}: stop it, or use another directory"
+                raise StartupError(why, code="data_dir_in_use")
+            stack.callback(release)
             self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
-            if os.path.lexists(os.path.join(path, MANIFEST)):
+            if MANIFEST in os.listdir(self.dir_fd):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
                 why = f"the backups in {path} are encrypted: give --write-key, or use another directory"
                 raise StartupError(why, code="key_unusable")
             if self.is_trusted:
                 self.remove_unused()
-        except BaseException:
-            release()
-            raise
+            self.close = stack.pop_all().close
+
+    def sha256(self, name: str) -> bytes:
+        """Return the hash of a file in the directory."""
+        with open(name, "rb", opener=self._opener) as file:
+            return hashlib.file_digest(file, "sha256").digest()
 
     def set_aside(self) -> str:
         """Move all backups into a subdirectory, return its name, and start with an empty manifest.
 
         The name follows from the manifest, which moves last, so the next start completes an interrupted move.
         """
-        previous = f"previous-{file_sha256(os.path.join(self.path, MANIFEST)).hex()[:8]}"
-        make_private_directories(target := os.path.join(self.path, previous))
-        with ExitStack() as stack:
-            stack.callback(os.close, directory := os.open(target, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
-            for name in (*filter(_OWN_FILE.fullmatch, set(os.listdir(self.path)) - {MANIFEST}), MANIFEST):
-                os.rename(os.path.join(self.path, name), name, dst_dir_fd=directory)
-        sync_directory_of(os.path.join(target, MANIFEST))
+        previous = f"previous-{self.sha256(MANIFEST).hex()[:8]}"
+        with suppress(FileExistsError):
+            os.mkdir(previous, 0o700, dir_fd=self.dir_fd)
+        target = os.open(previous, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.dir_fd)
+        try:
+            for name in (*filter(_OWN_FILE.fullmatch, set(os.listdir(self.dir_fd)) - {MANIFEST}), MANIFEST):
+                os.rename(name, name, src_dir_fd=self.dir_fd, dst_dir_fd=target)
+            sync_directory_of(MANIFEST, target)
+        finally:
+            os.close(target)
         self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
         return previous
 
     def remove_previous(self, time_ms: int) -> None:
         """Delete what was set aside before `time_ms`, provided that our own backups reach back that far."""
         if any(base.time_ms <= time_ms for chain in self.manifest.chains for base in chain.bases):
-            for name in filter(_PREVIOUS.fullmatch, os.listdir(self.path)):
-                found = os.lstat(path := os.path.join(self.path, name))
+            for name in filter(_PREVIOUS.fullmatch, os.listdir(self.dir_fd)):
+                found = os.lstat(name, dir_fd=self.dir_fd)
                 if stat.S_ISDIR(found.st_mode) and found.st_mtime * 1000 < time_ms:
-                    shutil.rmtree(path)
+                    shutil.rmtree(name, dir_fd=self.dir_fd)
 
     @property
     def chain(self) -> Chain:
@@ -255,9 +262,9 @@ class DirectoryWriter:
         ]
 
     def begin_base(self) -> tuple[int, str]:
-        """Let the next step begin a segment. Returns its number, and the path for a base that begins with it."""
+        """Let the next step begin a segment. Returns its number, and the name for a base that begins with it."""
         self._is_closed = True
-        return self.chain.segment + 1, os.path.join(self.path, _base_name(self.chain.segment + 1))
+        return self.chain.segment + 1, _base_name(self.chain.segment + 1)
 
     def append(self, step: Step) -> None:
         """Write a step, and sync it. It counts after the next `commit`."""
@@ -267,16 +274,15 @@ class DirectoryWriter:
         body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
         if chain.salt:
             body = sign(self.keys, "step", chain.salt, _segment_name(chain.segment), chain.link, body) + b"\n" + body
-        link = _frame_hash(chain, _segment_name(chain.segment), chain.link, body)
-        path = os.path.join(self.path, _segment_name(chain.segment))
-        with open(path, "r+b" if chain.size_bytes else "wb", opener=regular) as file:
+        link = _frame_hash(chain, name := _segment_name(chain.segment), chain.link, body)
+        with open(name, "r+b" if chain.size_bytes else "wb", opener=self._opener) as file:
             if file.seek(0, os.SEEK_END) != chain.size_bytes:
-                raise OSError(errno.EIO, "another program has changed the last segment", path)
+                raise OSError(errno.EIO, "another program has changed the last segment", name)
             file.write(len(body).to_bytes(4, "big") + link + body)
             file.flush()
             disk.sync_data(file.fileno())
         if not chain.size_bytes:
-            sync_directory_of(path)
+            sync_directory_of(name, self.dir_fd)
         chain.size_bytes += _FRAME_BYTES + len(body)
         chain.link = link
 
@@ -285,12 +291,13 @@ class DirectoryWriter:
         assert self.is_trusted, "a manifest that somebody else may have written must never be signed"
         body = msgspec.json.encode(self.manifest) + b"\n"
         first_line = hashlib.sha256(body).hexdigest().encode() + b" " + sign(self.keys, "manifest", body)
-        path = os.path.join(self.path, MANIFEST)
-        with new_file(path) as file:
+        if not os.path.samestat(os.stat(self.path), os.fstat(self.dir_fd)):  # nobody would find these backups
+            raise OSError(errno.ESTALE, "the directory was moved or replaced", self.path)
+        with new_file(MANIFEST, self.dir_fd) as file:
             file.write(first_line.rstrip() + b"\n" + body)
             file.flush()
             disk.sync(file.fileno())
-        sync_directory_of(path)
+        sync_directory_of(MANIFEST, self.dir_fd)
 
     def drop_before(self, time_ms: int) -> bool:
         """Forget the bases and changes that no restore to `time_ms` or later needs. The newest base always stays.
@@ -315,12 +322,12 @@ class DirectoryWriter:
     def remove_unused(self) -> None:
         """Remove our files that no base needs, and the rest of a step after the end. No base may be under way."""
         used = {MANIFEST}.union(*map(_names, self.manifest.chains))
-        for name in os.listdir(self.path):
+        for name in os.listdir(self.dir_fd):
             if name not in used and _OWN_FILE.fullmatch(name):
-                os.remove(os.path.join(self.path, name))
+                os.remove(name, dir_fd=self.dir_fd)
         for chain in self.manifest.chains:
             if chain.bases and self._size_of_last(chain) > chain.size_bytes:
-                with open(os.path.join(self.path, _segment_name(chain.segment)), "r+b", opener=regular) as file:
+                with open(_segment_name(chain.segment), "r+b", opener=self._opener) as file:
                     file.truncate(chain.size_bytes)
 
     def lost_file(self) -> str:
@@ -329,11 +336,11 @@ class DirectoryWriter:
         needed = _names(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
         if needed and self._size_of_last(chain) < chain.size_bytes:
             return _segment_name(chain.segment)
-        return min(needed - set(os.listdir(self.path)), default="")
+        return min(needed - set(os.listdir(self.dir_fd)), default="")
 
     def _size_of_last(self, chain: Chain) -> int:
         try:
-            return os.path.getsize(os.path.join(self.path, _segment_name(chain.segment)))
+            return os.stat(_segment_name(chain.segment), dir_fd=self.dir_fd).st_size
         except FileNotFoundError:
             return 0
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from kvstore.backup.access import SavedAccess
 from kvstore.backup.changes import Step, TimedCommit, show_time
-from kvstore.backup.directory import Base, DirectoryWriter, file_sha256
+from kvstore.backup.directory import Base, DirectoryWriter
 from kvstore.backup.take import Listener, Source, back_up_to
 from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
@@ -296,16 +296,17 @@ class Follower:
 
     def _begin_base(self) -> None:
         writer, chain = self._writer, self._writer.chain
-        segment, path = writer.begin_base()
+        segment, name = writer.begin_base()
         chain.renewed_ms, chain.access_digest = 0, b""  # so the next step has all leases and all access keys
 
         async def write() -> tuple[BackupResult, bytes]:
             sha = hashlib.sha256()  # a hash that will be signed must not come from the disk, where others may write
             made = await back_up_to(
-                self._client, path, overwrite=True, progress=lambda *_: None, keys=writer.keys, on_encrypted=sha.update
-            )
+                self._client, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None, keys=writer.keys,
+                on_encrypted=sha.update,
+            )  # fmt: skip
             await self._check_cluster()
-            return made, sha.digest() if writer.keys else await asyncio.to_thread(file_sha256, path)
+            return made, sha.digest() if writer.keys else await asyncio.to_thread(writer.sha256, name)
 
         self._making = _Making(asyncio.create_task(write()), segment, chain.link)
 

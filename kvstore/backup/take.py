@@ -53,7 +53,7 @@ Progress = Callable[[int, int], object]
 
 
 @contextmanager
-def new_file(path: str) -> Iterator[BinaryIO]:
+def new_file(path: str, dir_fd: int | None = None) -> Iterator[BinaryIO]:
     """Open a new file for a block, which writes and syncs it. It appears at `path` after the block has ended without an
     error. Otherwise `path` stays as it was. Only the owner can use the file, even if the one that it replaces was open
     to others.
@@ -64,12 +64,12 @@ def new_file(path: str) -> Iterator[BinaryIO]:
     # A random part in the name, because two backups may write to the same path at the same time.
     partial = f"{path}.{secrets.token_hex(4)}.part"
     try:
-        with open(partial, "xb", opener=private) as opened:
+        with open(partial, "xb", opener=lambda name, flags: private(name, flags, dir_fd)) as opened:
             yield opened
-        os.replace(partial, path)
+        os.replace(partial, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except BaseException as error:
         try:
-            os.remove(partial)
+            os.remove(partial, dir_fd=dir_fd)
         except FileNotFoundError:
             pass
         except OSError as left:
@@ -77,10 +77,10 @@ def new_file(path: str) -> Iterator[BinaryIO]:
         raise
 
 
-def sync_directory_of(path: str) -> None:
+def sync_directory_of(path: str, dir_fd: int | None = None) -> None:
     """Sync the directory of the file at `path`, so that a power loss cannot undo its name. Raises `OSError`."""
     try:
-        SystemFiles().sync_dir(os.path.dirname(path))
+        SystemFiles().sync_dir(os.path.dirname(path)) if dir_fd is None else disk.sync(dir_fd)
     except OSError as error:
         if error.errno == errno.EINVAL:  # some network file systems cannot sync a directory
             return
@@ -111,16 +111,18 @@ async def back_up_to(
     progress: Progress,
     keys: Sequence[WriteKey] = (),
     on_encrypted: Callable[[bytes], object] = lambda block: None,
+    dir_fd: int | None = None,
 ) -> BackupResult:
     """Write a backup to a new file at `path`. See `Client.backup`. With `keys`, it is signed and encrypted, and
-    `on_encrypted` gets each block of the file. Such a backup cannot start again with another node."""
-    place = _free_place(path, overwrite)
-    with new_file(place) as opened:
+    `on_encrypted` gets each block of the file. Such a backup cannot start again with another node. With `dir_fd`,
+    `path` is a name in that directory, and is always overwritten."""
+    place = _free_place(path, overwrite) if dir_fd is None else os.fspath(path)
+    with new_file(place, dir_fd) as opened:
         with encrypting(cast(BinaryIO, _Tee(opened, on_encrypted)), keys) if keys else nullcontext(opened) as stream:
             made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened), keys=keys)
         opened.flush()
         await asyncio.to_thread(disk.sync, opened.fileno())  # for a large file, the disk may take seconds
-    sync_directory_of(place)
+    sync_directory_of(place, dir_fd)
     return made
 
 

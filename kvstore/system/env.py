@@ -497,8 +497,8 @@ class SystemFiles:
     def sync_dir(self, path: str) -> None:
         disk.sync_directory(path)
 
-    def lock(self, path: str) -> Callable[[], None] | None:
-        fd = regular(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
+    def lock(self, path: str, dir_fd: int | None = None) -> Callable[[], None] | None:
+        fd = regular(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, dir_fd)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

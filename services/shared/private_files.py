@@ -23,6 +23,7 @@ import shutil
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar, cast
 
@@ -38,9 +39,9 @@ SECRETS: Final = Path("data/secrets")
 ADMIN: Final = "admin"  # the access key of the operator
 
 
-def private(path: str, flags: int) -> int:
+def private(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file, for `open(path, mode, opener=private)`. If that makes the file, only its owner can use it."""
-    return os.open(path, flags, 0o600)
+    return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
 
 def make_private_directory(path: Path) -> None:
@@ -69,16 +70,18 @@ def new_file(path: Path) -> BinaryIO:
     return cast(BinaryIO, open(path, "xb", buffering=0, opener=private))
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Write a private file atomically and durably. Raises OSError."""
+def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
+    """Write a private file atomically and durably. With `dir_fd`, `path` is a name in that directory. Raises
+    OSError."""
     draft = path.with_name(f".{path.name}.new")
-    draft.unlink(missing_ok=True)
-    with open(draft, "xb", opener=private) as file:  # with a buffer, a short write raises an error
+    with suppress(FileNotFoundError):
+        os.unlink(draft, dir_fd=dir_fd)
+    with open(draft, "xb", opener=partial(private, dir_fd=dir_fd)) as file:  # with a buffer, a short write raises
         file.write(content)
         file.flush()
         sync_file(file.fileno())
-    draft.rename(path)
-    sync_directory(path.parent)
+    os.rename(draft, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    sync_directory(path.parent) if dir_fd is None else sync_file(dir_fd)
 
 
 def sync_file(handle: int) -> None:

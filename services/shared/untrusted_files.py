@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +17,16 @@ _BYTES_MAX: Final = 100 * 2**20  # a sparse file must not exhaust the memory. A 
 _NOT_REGULAR: Final = "It is a link or a special file. Replace it with a copy"
 
 
-def open_inside(folder: Path, name: str | Path) -> int:
+def open_inside(folder: Path, name: str | Path, *, mkdir: bool = False) -> int:
     """Return a descriptor of the regular file or directory `name`, which the caller closes. Raises OSError, also if it
-    has a hard link, or if a part of `name` is a symbolic link. The path of `folder` itself is trusted."""
+    has a hard link, or if a part of `name` is a symbolic link. The path of `folder` itself is trusted. With
+    `mkdir`, missing parts are created as private directories."""
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         for part in Path(name).parts:
+            if mkdir:
+                with suppress(FileExistsError):
+                    os.mkdir(part, 0o700, dir_fd=handle)
             parent, handle = handle, os.open(part, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=handle)
             os.close(parent)
         found = os.fstat(handle)

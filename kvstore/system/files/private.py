@@ -11,6 +11,8 @@ import errno
 import os
 import shlex
 import stat
+from contextlib import ExitStack
+from pathlib import PurePath
 
 from kvstore.protocol.errors import StartupError
 
@@ -18,20 +20,20 @@ from kvstore.protocol.errors import StartupError
 _SECRET_BYTES_MAX = 4096
 
 
-def private(path: str, flags: int) -> int:
+def private(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file, for `open(path, mode, opener=private)`. If that makes the file, only its owner can use it."""
-    return os.open(path, flags, 0o600)
+    return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
 
 class NotRegularFile(OSError):
     """A path names a symbolic link, a directory or a special file."""
 
 
-def regular(path: str, flags: int) -> int:
+def regular(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file like `private`, in a directory that others can write to. Raises `NotRegularFile`, because a link
     could lead to any file of this machine, and a named pipe would block for ever."""
     try:
-        handle = private(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+        handle = private(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd)
     except OSError as error:
         if error.errno not in (errno.ELOOP, errno.ENXIO):  # a link; a socket, or a pipe without a reader
             raise
@@ -40,6 +42,19 @@ def regular(path: str, flags: int) -> int:
             return handle
         os.close(handle)
     raise NotRegularFile(errno.EINVAL, "symbolic links and special files are not allowed here", path)
+
+
+def open_real_directory(path: str) -> int:
+    """Return a descriptor of a directory, creating what is missing. Raises OSError, which is `NotADirectoryError` if
+    any part of the path is a symbolic link."""
+    flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW  # O_PATH needs no right to read
+    with ExitStack() as stack:
+        handle = None
+        for part in PurePath(path).parts:
+            if not os.access(part, os.F_OK, dir_fd=handle, follow_symlinks=False):
+                os.mkdir(part, 0o700, dir_fd=handle)
+            stack.callback(os.close, handle := os.open(part, flags, dir_fd=handle))
+        return os.open(".", os.O_RDONLY, dir_fd=handle)
 
 
 def make_private_directories(path: str) -> None:

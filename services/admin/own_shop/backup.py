@@ -141,7 +141,6 @@ class Backup:
         archive = generation / time.strftime("files-%Y-%m-%d.zip.age", time.gmtime())
         names = [MASTER_KEY[one] for one in Service if not (os.getenv(MASTER_KEY[one]) or os.getenv(KEY_SERVICE[one]))]
         try:
-            make_private_directory(generation)
             archive = max([archive, *archives_in(generation)])  # it must sort last, also if the clock went back
             files = files_to_save(self._folder)
             for name in (SETTINGS, Path(ERASURES), *(SECRETS / name for name in names)):
@@ -149,7 +148,7 @@ class Backup:
                     return f"{self._folder / name} is missing. A new shop makes it within seconds"
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._saved or not archive.exists():
-                replace_file(archive, self._keys.pack(self._folder, files, saved_ms := now_ms()))
+                _write(archive, self._keys.pack(self._folder, files, saved_ms := now_ms()))
                 self._saved, self._saved_ms = state, saved_ms
         except (OSError, kvstore.StartupError) as error:
             return str(error)
@@ -175,7 +174,8 @@ class Backup:
                 self._has_check_failed = True
             if (generation / _REPAIR).exists():
                 await asyncio.sleep(_DAMAGE_SHOWN_S)
-                (generation / _REPAIR).unlink(missing_ok=True)
+                with suppress(FileNotFoundError):
+                    _delete(os.unlink, generation.parents[1], generation / _REPAIR)
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
@@ -257,6 +257,16 @@ def _delete(remove: Callable[..., None], root: Path, path: Path) -> None:
         os.close(parent)
 
 
+def _write(path: Path, content: bytes) -> None:
+    """Replace a file of a generation, following no link below the backups' directory. Raises OSError."""
+    make_private_directory(root := path.parents[2])
+    generation = open_inside(root, path.parent.relative_to(root), mkdir=True)
+    try:
+        replace_file(Path(path.name), content, generation)
+    finally:
+        os.close(generation)
+
+
 def _replace(generation: Path) -> bool:
     """Make the successor of a damaged generation. Return False if there is no room for it. Raises OSError and
     `kvstore.StartupError`."""
@@ -265,8 +275,7 @@ def _replace(generation: Path) -> bool:
     if len(series_of(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
         return False
     _refuse_links(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
-    make_private_directory(successor)
-    replace_file(successor / _REPAIR, b"")
+    _write(successor / _REPAIR, b"")
     return True
 
 

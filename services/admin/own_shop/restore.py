@@ -15,7 +15,8 @@ import shlex
 import shutil
 import subprocess
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -39,11 +40,9 @@ from services.admin.own_shop.folder import (
     CLIENT_PORT_ABOVE,
     KEYS,
     KVSTORE,
-    ON_SERVER,
     SETTINGS,
     TOKEN,
     TRIAL,
-    as_user,
     local_backups,
     locked,
     read_settings,
@@ -70,13 +69,45 @@ _TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|
 @click.option("--trial", is_flag=True, help="Make a copy without emails, webhooks, payments and backups.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
-def main(
-    source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool, directory: Path,
+@click.option("--draft-only", is_flag=True, hidden=True)  # for `server.py`, which runs this without privileges
+def main(directory: Path, draft_only: bool, **options: Any) -> None:
+    """Restore a shop: its newest state, or that of a moment."""
+    if draft_only:
+        _build(directory, **options)
+        return
+    refuse_installed(directory)
+    with replacing(directory.resolve()):
+        _build(directory, **options)
+
+
+@contextmanager
+def replacing(folder: Path) -> Iterator[Path]:
+    """Lock a shop's folder, and yield an empty draft. Unless the block raises, the draft then takes the folder's place,
+    and the folder is set aside. Raises OSError and `kvstore.StartupError`."""
+    draft = _draft_of(folder)
+    with locked(folder):
+        if draft.exists():
+            shutil.rmtree(draft)
+        try:
+            make_private_directory(draft)
+            yield draft
+            if folder.exists():
+                folder.rename(f"{folder}.before-restore-{time.strftime('%Y%m%d-%H%M%S')}")
+            draft.rename(folder)
+            sync_directory(folder.parent)
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+
+
+def _draft_of(folder: Path) -> Path:
+    return Path(f"{folder}.restoring")
+
+
+def _build(
+    directory: Path, *, source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool,
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool,
 ) -> None:  # fmt: skip
-    """Restore a shop: its newest state, or that of a moment."""
-    if directory != ON_SERVER:  # only `server.py` names it, and has stopped the units
-        refuse_installed(directory)
+    """Verify the backups, and fill the draft of a shop's folder from them."""
     keys, source, folder = Keys(keys_file), source.resolve(), directory.resolve()
     if source.is_relative_to(folder):
         raise kvstore.StartupError(f"a restore replaces {directory}: first move the backups out of it")
@@ -94,44 +125,34 @@ def main(
     if not archives or not state:
         why = f"{source} has no backups for the keys in {keys_file}. They would be in its folder {keys.shop}"
         raise kvstore.StartupError(f"{why}. Check both names, and that the disk is mounted", code="key_unusable")
-    draft = Path(f"{folder}.restoring")
-    with locked(folder):
-        if not trial:
-            _refuse_running(source / keys.shop)
-        elif folder.exists() and not (folder / TRIAL).exists():
-            raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
-        if draft.exists():
-            shutil.rmtree(draft)
-        try:
-            files = {str(TOKEN): secrets.token_hex(16).encode(), **_files(keys, archives, folder)}
-            saved_ms = int(files.pop(SAVED_AT))
-            for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
-                make_private_directory((draft / name).parent)
-                replace_file(draft / name, content)
-            try:
-                settings = read_settings(draft / SETTINGS)
-            except kvstore.StartupError:  # an edit is saved before any start has checked it
-                click.echo(f"warning: the saved {SETTINGS} has a mistake. Correct it before the next start", err=True)
-                last_line = os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n")  # it wins over earlier ones
-                replace_file(draft / SETTINGS, files[str(SETTINGS)] + last_line)
-                settings = {"BACKUP_DIRECTORY": str(source)}
-            if trial:
-                _make_trial(draft, settings)
-            elif source != folder / (settings.get("BACKUP_DIRECTORY") or local_backups(folder)):
-                set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
-            restored = _restore_store(state + ["--allow-unauthenticated"] * allow_unauthenticated, draft, store_port)
-            if saved_ms < _expected_files_ms(restored) and not allow_older_files:
-                raise kvstore.StartupError(
-                    f"{archives[0]} is not the newest archive that the shop has saved. Get that one from a copy, or add"
-                    " --allow-older-files: replaced secrets and erased customers may then come back",
-                    code="backup_damaged",
-                )
-            if folder.exists():
-                folder.rename(f"{folder}.before-restore-{time.strftime('%Y%m%d-%H%M%S')}")
-            draft.rename(folder)
-            sync_directory(folder.parent)
-        finally:
-            shutil.rmtree(draft, ignore_errors=True)
+    draft = _draft_of(folder)
+    if not trial:
+        _refuse_running(source / keys.shop)
+    elif folder.exists() and not (folder / TRIAL).exists():
+        raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
+    files = {str(TOKEN): secrets.token_hex(16).encode(), **_files(keys, archives, folder)}
+    saved_ms = int(files.pop(SAVED_AT))
+    for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
+        make_private_directory((draft / name).parent)
+        replace_file(draft / name, content)
+    try:
+        settings = read_settings(draft / SETTINGS)
+    except kvstore.StartupError:  # an edit is saved before any start has checked it
+        click.echo(f"warning: the saved {SETTINGS} has a mistake. Correct it before the next start", err=True)
+        last_line = os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n")  # it wins over earlier ones
+        replace_file(draft / SETTINGS, files[str(SETTINGS)] + last_line)
+        settings = {"BACKUP_DIRECTORY": str(source)}
+    if trial:
+        _make_trial(draft, settings)
+    elif source != folder / (settings.get("BACKUP_DIRECTORY") or local_backups(folder)):
+        set_setting(draft / SETTINGS, "BACKUP_DIRECTORY", str(source))
+    restored = _restore_store(state + ["--allow-unauthenticated"] * allow_unauthenticated, draft, store_port)
+    if saved_ms < _expected_files_ms(restored) and not allow_older_files:
+        raise kvstore.StartupError(
+            f"{archives[0]} is not the newest archive that the shop has saved. Get that one from a copy, or add"
+            " --allow-older-files: replaced secrets and erased customers may then come back",
+            code="backup_damaged",
+        )
     then = "It is a trial: `make shop` starts it" if trial else f"When it starts, its backups go on in {source}"
     click.echo(f"{directory} has your shop as it was at {restored['time']}. {then}.")
     saved = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
@@ -240,13 +261,8 @@ def _files(keys: Keys, archives: list[Path], folder: Path) -> dict[str, bytes]:
 def _restore_store(state: list[str], folder: Path, port: int) -> dict[str, Any]:
     """Make the node's directory. Return the output of `kvstore restore`. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_ABOVE}"
-    command = [*KVSTORE]
-    if folder.with_suffix("") == ON_SERVER:
-        make_private_directory(folder / "data/n1")
-        shutil.chown(folder / "data/n1", "kvstore", "kvstore")
-        command[:0] = as_user("kvstore", may_read_all=True)
     done = subprocess.run(  # noqa: S603  # our own command
-        [*command, "restore", *state, "--identity", folder / KEYS, "--data-dir", folder / "data/n1", "--name", "n1",
+        [*KVSTORE, "restore", *state, "--identity", folder / KEYS, "--data-dir", folder / "data/n1", "--name", "n1",
          "--peers", peers, "--output", "json"],
         env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (folder / TOKEN).read_text().strip()}, stdout=subprocess.PIPE,
     )  # fmt: skip

@@ -3,8 +3,9 @@
 The folder moves to /srv/shop, which only root can enter, and `my-shop` becomes a link to it. It stays the only source:
 each installation derives /etc/kvstore/*.env and /opt/shop from it again. So every step can be repeated after a kill.
 
-Root only moves files and writes units. Templates, the owner's modules and all clients of the store run as other users
-(`_start`), and no setting enters root's environment. In a folder that others can write, root uses `untrusted_files.py`.
+Root only moves files and writes units. Templates, the owner's modules, the reading of backups and all clients of the
+store run as other users (`_start`), and no setting enters root's environment. In a folder that others can write, root
+uses `untrusted_files.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from datetime import datetime
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -99,6 +101,9 @@ _NOT_USABLE: Final = (
     " /tmp, /var/lib and /var/log"
 )
 _BACKUP_WITHIN_S: Final = 120.0  # then the store calls a backup late
+_RESTORE_OPTIONS: Final = [
+    one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port", "draft_only")
+]
 
 _my_shop = click.option("--my-shop", envvar="MY_SHOP", type=Path, required=True, hidden=True)
 main = click.Group()
@@ -142,7 +147,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is open meanwhile"))
 
 
-@main.command(params=[one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port")])
+@main.command(params=[*_RESTORE_OPTIONS])
 @_my_shop
 @click.pass_context
 def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
@@ -152,8 +157,8 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
     if is_installed := ON_SERVER.exists():
         _run("systemctl", "stop", *_UNITS)
     try:
-        context.invoke(restoring.main, directory=ON_SERVER, **options)
-    except Exception:
+        _restore_folder(options)
+    except (Exception, SystemExit):
         if is_installed:
             _run("systemctl", "start", *_UNITS)
         raise
@@ -165,6 +170,30 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         click.echo(f"Warning: new backups stay on the shop's own disk, because {_NOT_USABLE.format(backups)}.")
         set_setting(ON_SERVER / SETTINGS, "BACKUP_DIRECTORY", "")
     context.invoke(install, my_shop=my_shop)
+
+
+def _restore_folder(options: Mapping[str, Any]) -> None:
+    """Let an unprivileged process verify the backups and build the shop's folder, and move that into place."""
+    with restoring.replacing(ON_SERVER) as draft:
+        _give(_OPERATOR, draft)
+        words = restoring.__name__, "--draft-only", f"--directory={ON_SERVER}", *_restore_arguments(options)
+        _wait(_start(_OPERATOR, {}, *words, directory=Path("/")))
+        _give("root", draft)
+        draft.chmod(0o700)
+
+
+def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the parsed options of `restore` as a command line, which does not depend on the working directory."""
+    for option in _RESTORE_OPTIONS:
+        match value := options[str(option.name)]:
+            case bool():
+                yield from option.opts[:value]
+            case Path():
+                yield f"{option.opts[0]}={value.absolute()}"
+            case datetime():
+                yield f"{option.opts[0]}={value.isoformat()}"
+            case int():
+                yield f"{option.opts[0]}={value}"
 
 
 def _check() -> None:

@@ -145,6 +145,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "planted-backup": (
         "kvstore/backup/test_authentication.py::test_a_base_that_is_planted_while_it_is_written_is_not_signed",
         "kvstore/backup/test_authentication.py::test_the_follower_writes_through_no_symlink",
+        "kvstore/backup/test_authentication.py::test_the_follower_does_not_follow_a_symlink_that_replaces_its_directory",
     ),
     "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
     # the author of a theme

@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from itertools import pairwise
@@ -191,11 +190,11 @@ async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planted = owner.encrypt((await write_file(site, "plain")).read_bytes())
-    sync: Callable[[str], None] = take.sync_directory_of
+    sync = take.sync_directory_of
 
-    def plant(path: str) -> None:
-        Path(path).write_bytes(planted)
-        sync(path)
+    def plant(name: str, dir_fd: int) -> None:
+        (site.backups / name).write_bytes(planted)
+        sync(name, dir_fd)
 
     monkeypatch.setattr(take, "sync_directory_of", plant)
     await site.catch_up(owner.key)
@@ -216,6 +215,25 @@ async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, 
         with pytest.raises(OSError, match="symbolic links"):
             writer.remove_unused() if segment == 1 else writer.append(Step(1, 0, 0, 0, 0, (), (), None))
     assert victim.read_bytes() == content
+
+
+async def test_the_follower_does_not_follow_a_symlink_that_replaces_its_directory(site: Site) -> None:
+    await site.catch_up()
+    (victim := site.path / "victim").mkdir()
+    (other := victim / "000000000009.base").touch()
+    with closing(DirectoryWriter(str(site.backups), ())) as writer:
+        site.backups.rename(site.path / "moved")
+        site.backups.symlink_to(victim)
+        writer.remove_unused()
+        _, name = writer.begin_base()
+        await take.back_up_to(site.kv, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None)
+        writer.append(Step(1, 0, 0, 0, 0, (), (), None))
+        with pytest.raises(OSError, match="moved or replaced"):
+            writer.commit()
+    for path in (site.backups, site.backups / "inner"):
+        with pytest.raises(kvstore.StartupError, match="symbolic link"):
+            DirectoryWriter(str(path), ())
+    assert [*victim.iterdir()] == [other]
 
 
 async def test_the_follower_creates_no_lock_through_a_symlink(site: Site) -> None:

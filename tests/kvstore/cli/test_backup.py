@@ -64,8 +64,8 @@ def test_a_backup_is_synced_before_and_after_it_gets_its_name(directory: Path, m
     replace, fsync, sync_dir = os.replace, os.fsync, SystemFiles.sync_dir
 
     def recorded(step: str, do: Any) -> Any:
-        def call(*arguments: Any) -> None:
-            do(*arguments)
+        def call(*arguments: Any, **options: Any) -> None:
+            do(*arguments, **options)
             steps.append((step, names(directory)))
 
         return call
@@ -128,7 +128,7 @@ def test_a_backup_that_fails_leaves_the_directory_as_it_was(
 def test_the_error_names_an_incomplete_file_that_could_not_be_removed(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def broken(*_: object) -> None:
+    def broken(*_: object, **_options: object) -> None:
         raise OSError(errno.EIO, "the disk is broken")
 
     monkeypatch.setattr(os, "fsync", broken)

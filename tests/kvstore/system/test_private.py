@@ -85,7 +85,7 @@ def makes_an_open_file(call: ast.Call) -> bool:
     """Return whether the umask decides who can read the file or directory that this call makes."""
     name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     if name in {"mkdir", "makedirs", "touch", "copyfile", "copy2", "copytree"}:
-        return True
+        return [ast.unparse(mode) for mode in call.args[1:]] != [str(0o700)]
     if name in {"write_text", "write_bytes"}:
         return isinstance(call.func, ast.Attribute)  # cli/shared/text.py has a function of that name, which prints
     if name == "open" and ast.unparse(call.func) == "os.open":

@@ -45,6 +45,7 @@ from services.orders.records.settings import alert_key
 from services.shared.events.sending import EVERYWHERE, is_internal_failure, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import free_base_port
 from tests.support.rig.process import Process, python
@@ -282,11 +283,35 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     monkeypatch.setattr(server, "ON_SERVER", machine.folder)
     monkeypatch.setattr(server, "_STATE", machine.path / "lib")
     monkeypatch.setattr(server, "_run", Mock())
-    monkeypatch.setattr(restore.main, "callback", Mock())
+    monkeypatch.setattr(server, "_restore_folder", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
     assert "stay on the shop's own disk" in result.output
     assert server._ask(read_settings(machine.folder / SETTINGS), None, None)["BACKUP_DIRECTORY"] == ""
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")
+async def test_root_does_not_read_the_backups_that_it_restores(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async with machine.run():
+        moment = await machine.saved()
+    machine.write("later.py", "")
+    for name, value in {"ON_SERVER": machine.folder, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
+        monkeypatch.setattr(server, name, value)
+    monkeypatch.setattr(server, "_run", systemctl := Mock())
+    monkeypatch.setattr(server.install, "callback", Mock())
+    monkeypatch.setattr(restore, "Keys", None)  # only in this process, which is root
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.chdir(machine.path)
+    options = ["--my-shop", "shop", "--keys", str(KEYS), "--at", moment, "--allow-older-files", "--from"]
+    assert CliRunner().invoke(server.restore, [*options, "missing"]).exit_code == 1
+    assert "has no backups" in capfd.readouterr().err
+    assert (systemctl.call_args.args[1], (machine.folder / "later.py").exists()) == ("start", True)
+    result = CliRunner().invoke(server.restore, [*options, "disk"])
+    assert (result.exit_code, (machine.folder / "later.py").exists()) == (0, False), result.output
+    assert {path.owner() for path in (machine.folder, *machine.folder.rglob("*"))} == {"root"}
+    assert any((machine.folder / "data/n1").iterdir())
 
 
 async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: Machine) -> None:

@@ -73,6 +73,14 @@ async def test_nothing_is_written_through_a_linked_directory(
     assert not any(home.iterdir())
 
 
+def test_no_archive_is_written_through_a_link_that_is_planted_meanwhile(machine: Machine) -> None:
+    (victim := machine.path / "victim").mkdir()
+    generation = machine.backup.generation("cluster")
+    generation.parent.symlink_to(victim)
+    assert "link or a special file" in machine.backup.save_files(generation)
+    assert not any(victim.iterdir())
+
+
 def test_nothing_expires_through_a_link_that_is_planted_meanwhile(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner
 
-from services.admin.own_shop import folder, restore, server
+from services.admin.own_shop import folder, server
 from services.admin.own_shop.backup import require_disk
 from tests.services.pages.test_overlay import write
 from tests.support.imports import ROOT
@@ -97,7 +97,7 @@ def test_a_restore_deletes_nothing_through_a_link(shop: Path, monkeypatch: pytes
     run = server._run
     monkeypatch.setattr(server, "_run", lambda *words: "" if words[0] == "systemctl" else run(*words))
     monkeypatch.setattr(server, "_STATE", state)
-    monkeypatch.setattr(restore.main, "callback", Mock())
+    monkeypatch.setattr(server, "_restore_folder", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     assert CliRunner().invoke(server.restore, ["--my-shop", str(shop), "--from", "a", "--keys", "b"]).exit_code == 0
     assert [*state.glob("shop/users/data/*"), *other.iterdir()] == [other / "own-cluster-id"]
