@@ -1,0 +1,50 @@
+"""Caddy in front of a shop, with the Caddyfile that we ship. Only its addresses differ, and it serves plain HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.common.processes import require
+from bench.common.results import BenchError
+from tests.support.rig.cluster import ROOT
+from tests.support.rig.process import Process
+
+CADDYFILE = ROOT / "deploy/one-machine/Caddyfile"
+# The text in front of each service's port in that file, and the port.
+_UPSTREAMS = {"pages": ("127.0.0.1:", 8000), "users": ("api users ", 8001), "orders": ("api orders ", 8002)}
+
+
+@contextmanager
+def running(
+    directory: Path, port: int, upstreams: Mapping[str, int], environment: Mapping[str, str] = {}
+) -> Iterator[Process]:
+    """Run Caddy on 127.0.0.1:`port` during the block, with its files in `directory`.
+
+    `upstreams` contains the ports of "pages", "users" and "orders". Requests for an omitted one fail. `environment`
+    sets further variables of the Caddyfile. Raises BenchError or ProcessError."""
+    config = directory / "Caddyfile"
+    config.write_text(adapted(CADDYFILE.read_text(), upstreams))
+    folders = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
+    caddy = Process(
+        directory / "caddy.log",
+        [require("caddy", "caddy"), "run", "--config", str(config), "--adapter", "caddyfile"],
+        environment={**environment, **folders, "SHOP_URL": f"http://127.0.0.1:{port}"},
+    )
+    with caddy:
+        caddy.wait_for_port(port)
+        yield caddy
+
+
+def adapted(caddyfile: str, upstreams: Mapping[str, int]) -> str:
+    """Return the Caddyfile with these ports, listening on loopback only. Raises BenchError if its form has changed."""
+    changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1"}
+    for name, (prefix, shipped) in _UPSTREAMS.items():
+        # Port 1 is closed. The shipped port may belong to a real shop on this machine.
+        changes[f"{prefix}{shipped}"] = f"{prefix}{upstreams.get(name, 1)}"
+    for old, new in changes.items():
+        if old not in caddyfile:
+            raise BenchError(f"{CADDYFILE} no longer contains {old!r}. Update bench/common/proxy.py")
+        caddyfile = caddyfile.replace(old, new)
+    return caddyfile
