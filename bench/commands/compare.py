@@ -95,7 +95,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
         scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
-        commit = _extract(options.commit, scratch / "source")
+        commit = extract(options.commit, scratch / "source")
         result = Comparison(
             machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
         )
@@ -144,7 +144,7 @@ def spread(values: Sequence[float]) -> str:
     return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
 
 
-def _extract(commit: str, tree: Path) -> str:
+def extract(commit: str, tree: Path) -> str:
     """Write the source of a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
     git, archive = ["git", "-C", str(ROOT)], f"{tree}.tar"
     short = run_tool([*git, "rev-parse", "--verify", "--short", f"{commit}^{{commit}}"], timeout_s=_HANGS_S).strip()

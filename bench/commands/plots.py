@@ -1,8 +1,9 @@
-"""The plots of `python -m bench report`. Each function returns one figure."""
+"""The plots of `python -m bench report` and `python -m bench crowd`. Each function returns one figure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import median
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -10,6 +11,7 @@ from matplotlib.ticker import LogLocator
 
 from bench.commands.tail import Tail
 from bench.common.results import Measurement
+from bench.crowd import measure as crowd
 from bench.store.paced import Latencies
 from bench.store.workloads import Kind
 
@@ -86,6 +88,33 @@ def timeline(tail: Tail) -> Figure:
                 bars, height, transform=axes.get_xaxis_transform(), color=f"C{color}", alpha=0.3, label=name
             )
     figure.legend(loc="outside right upper")
+    return figure
+
+
+def crowds(results: Sequence[crowd.Result]) -> Figure:
+    """Draw one panel for each main figure, with a bar for the median of each scenario and system."""
+    figure = Figure((_WIDTH_INCHES + 2, 7), layout="constrained")
+    figure.suptitle("Crowds at multiples of the capacity: bars are medians, and dots are rounds")
+    scenarios = list(dict.fromkeys(one.scenario for one in results))
+    systems = list(dict.fromkeys(one.system for one in results))
+    names = (crowd.GOODPUT, crowd.UNCONFIRMED, crowd.P99, crowd.COMPLETED_SHARE, crowd.WAITED, crowd.HAMMERERS)
+    width, legend = 0.8 / len(systems), {}
+    for place, name in enumerate(names, 1):
+        axes = figure.add_subplot(2, 3, place, title=name.strip("*"))
+        rounds: dict[tuple[int, int], list[float]] = {}
+        for one in results:
+            if name in one.figures:
+                bar = scenarios.index(one.scenario), systems.index(one.system)
+                rounds.setdefault(bar, []).append(one.figures[name])
+        for (scenario, system), values in rounds.items():
+            x = scenario - 0.4 + (system + 0.5) * width
+            (legend[systems[system]],) = axes.bar(x, median(values), width, color=f"C{system}")
+            axes.plot([x] * len(values), values, "k.", markersize=4, clip_on=False)
+        axes.set_xticks(range(len(scenarios)), scenarios, rotation=40, horizontalalignment="right")
+        axes.set_xlim(-0.5, len(scenarios) - 0.5)
+        axes.set_ylim(0, max(1, axes.get_ylim()[1]))
+        axes.grid(axis="y", alpha=0.3)
+    figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(systems))
     return figure
 
 

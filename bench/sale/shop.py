@@ -131,7 +131,7 @@ class OurShop:
         if done.returncode != 0:
             raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
         report = msgspec.json.decode(done.stdout, type=Report)
-        check_counts(report, asyncio.run(self._count_paid()), sales)
+        self._check_counts(report, asyncio.run(self._count_paid()), sales)
         if setup.has_documents:
             self._check_emails()
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
@@ -215,6 +215,9 @@ class OurShop:
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
         server.wait_for_port(port)
+
+    def _check_counts(self, report: Report, paid: int, sales: int) -> None:
+        check_counts(report, paid, sales)
 
     def _check_emails(self) -> None:
         """Raise BenchError unless the mail server has got an email for each order with a contact."""

@@ -1,0 +1,27 @@
+"""`python -m bench.crowd.pages pages …`: the pages with a test card at the checkout, in any number of processes.
+
+The product offers test cards only through `--extension`, which is limited to one process.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from demo.sandbox.adapter import CARD
+from services.__main__ import main
+from services.pages import app
+from services.pages.visitor.visit import Site, TestCard
+
+_checked_site = app.checked_site
+
+
+def _site_with_card(*arguments: Any, **options: Any) -> Site:
+    cards = {CARD.name: [TestCard("tok_ok", "4242", "Pays at once")]}
+    return replace(_checked_site(*arguments, **options), test_cards=cards)
+
+
+if __name__ == "__main__":
+    app.checked_site = _site_with_card
+    main()

@@ -1,0 +1,126 @@
+"""Our shop under `python -m bench crowd`: that of `sale`, with the user service and the pages, behind Caddy."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import closing
+
+import msgspec
+
+import kvstore
+from bench.common import machine, proxy
+from bench.common.results import BenchError
+from bench.sale import measure as sale
+from bench.sale.connections import Connections
+from bench.sale.shop import ADMIN, OurShop
+from bench.visit.visitors import PASSWORD, SEED
+from demo.seed.load import load_prices, load_products, load_users
+from services.admin.access_keys import give_access
+from services.admin.audit.orders.orders import ORDERS
+from services.admin.audit.run import Report
+from services.contracts.states import OrderState
+from services.orders.records.orders import STATE_INDEX, decode_order
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import python
+from tests.support.rig.shop import ServiceProcess
+
+_AS_DEPLOYED = ("--no-access-log", "--trusted-proxy=127.0.0.1")
+_TICK_S = 0.25  # /proc counts CPU time in steps of 10 ms, so a shorter time cannot show that the shop is idle
+_IDLE_CORES = 0.25  # an idle shop uses much less, and one with requests in flight a core or more
+_IDLE_WITHIN_S = 60.0  # several times as long as a payment that has timed out waits for its retry
+
+
+class ShopBehindCaddy(OurShop):
+    """Caddy listens on `port`. The catalogue contains the first `products` products of the seed, without images."""
+
+    def __init__(self, products: int, page_processes: int) -> None:
+        super().__init__()
+        self.port = 0
+        self._products, self._page_processes = products, page_processes
+
+    def pids(self) -> dict[str, list[int]]:
+        """Return the processes that would run on the shop's server, by role."""
+        roles = {"nodes": [node.pid for node in self._cluster.nodes.values()]}
+        for role, processes in self._roles.items():
+            roles[role] = [pid for one in processes for pid in (one.pid, *machine.children(one.pid))]
+        del roles["mail server"]
+        return roles
+
+    def check(self) -> None:
+        """Raise ProcessError if a process has ended. A new leader is no error here, because overload may cause one."""
+        for processes in (self._cluster.nodes.values(), *self._roles.values()):
+            for process in processes:
+                process.check()
+
+    async def offer(self, sku: str, units: int) -> str:
+        """Create a product with this stock, and return the path of its page. Raises BenchError."""
+        product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
+        received = msgspec.json.encode({"delta": units, "reason": "received"})
+        key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
+        with closing(Connections(self._setup.port, 1)) as service:
+            await service.send(f"PUT /v1/products/{sku}".encode(), self._staff(), product)
+            await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff() + key, received)
+        return f"/products/{sku}"
+
+    async def register(self, customers: int) -> None:
+        """Create the seed's first accounts, unless they exist."""
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await load_users(store, SEED, customers, PASSWORD, lambda _: None)
+
+    async def until_idle(self, provider: Connections) -> bool:
+        """Wait until the last request, payment, webhook, invoice and email are done. Return False if the time is up."""
+        pids, end_s = [pid for some in self.pids().values() for pid in some], time.monotonic() + _IDLE_WITHIN_S
+        unpaid = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
+        async with kvstore.connect(self._url(ADMIN)) as store, self.backlog() as backlog:
+            while time.monotonic() < end_s:  # other processes do this work, so there is no event to wait for
+                before_s = machine.cpu_seconds(pids)
+                await asyncio.sleep(_TICK_S)
+                if not (
+                    machine.cpu_seconds(pids) - before_s > _IDLE_CORES * _TICK_S
+                    or (await store.range(unpaid, kvstore.prefix_end(unpaid), limit=1)).records
+                    or (await sale.count_webhooks(provider, sale.provider_key(self._setup))).waiting
+                    or await backlog()
+                ):
+                    return True
+        return False
+
+    async def orders(self) -> Mapping[str, Mapping[int, str]]:
+        """Return the orders of each SKU: their ids, with the references under which the provider knows them."""
+        found = defaultdict[str, dict[int, str]](dict)
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            async for record in store.scan(prefix=ORDERS):
+                order = decode_order(record.value)
+                found[order.lines[0].sku.lower()][order.id] = f"Order {order.number}"
+        return found
+
+    def _check_counts(self, report: Report, paid: int, sales: int) -> None:
+        """Raise BenchError unless each charge has paid one order. Unpaid orders are allowed, because buyers give up."""
+        if paid != sales or report.checked["jobs parked"]:
+            raise BenchError(f"{sales:,} charges have paid {paid:,} orders. The auditor found {report.checked}")
+
+    def _open(self, is_new: bool) -> None:
+        setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
+        asyncio.run(give_access(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
+        asyncio.run(self._fill())
+        setup.environment["SHOP_URL"] = url = f"http://127.0.0.1:{self.port}"
+        to_users = f"--users-url=http://127.0.0.1:{users_port}"
+        common = (*_AS_DEPLOYED, f"--orders-url=http://127.0.0.1:{setup.port}")
+        shop = self._start_programs(to_users, *_AS_DEPLOYED)
+        of_pages = (to_users, f"--public-url={url}", f"--workers={self._page_processes}")
+        users = ServiceProcess("users", self._url("users"), setup.directory, *common, port=users_port)
+        pages = ServiceProcess("pages", self._url("pages"), setup.directory, *common, *of_pages, port=pages_port)
+        pages.command[:3] = python("bench.crowd.pages")
+        self._roles |= {"users": [shop.add("users", users)], "pages": [shop.add("pages", pages)]}
+        asyncio.run(shop.start("users", "pages"))
+        pages.wait_for_log('"listening"', self._page_processes)
+        upstreams = {"pages": pages_port, "users": users_port, "orders": setup.port}
+        self._roles["caddy"] = [self._ends.enter_context(proxy.running(setup.directory, self.port, upstreams))]
+
+    async def _fill(self) -> None:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await load_prices(store)
+            await load_products(store, SEED, self._products, lambda _: None)
