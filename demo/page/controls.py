@@ -77,12 +77,13 @@ class DemoControls:
             except DemoFailed as error:
                 raise ControlRefused("node_down") from error
 
-    async def start_sale(self) -> None:
-        """Start a flash sale, and return at once. Raises `ControlRefused`."""
+    async def start_sale(self, crowd_url: str = "") -> None:
+        """Start a flash sale, and return at once. If `crowd_url` is the address of the pages, a crowd visits them
+        first. Raises `ControlRefused`."""
         if self._sale is not None and not self._sale.is_over:
             raise ControlRefused("sale_running")
         self._sale = Sale()
-        self._selling = asyncio.create_task(self._sell())
+        self._selling = asyncio.create_task(self._sell(crowd_url))
 
     async def sale(self) -> Sale | None:
         """Return the progress that the newest sale has told last, or None if there was no sale yet."""
@@ -97,11 +98,11 @@ class DemoControls:
             self._selling.cancel()
             await asyncio.wait([self._selling])
 
-    async def _sell(self) -> None:
+    async def _sell(self, crowd_url: str) -> None:
         """Run the child, and keep its progress. The sale is over only when the child has ended."""
         sale, failure = Sale(), "the sale was stopped"
         try:
-            child = await self._start_child()
+            child = await self._start_child(crowd_url)
             try:
                 assert child.stdout is not None, "started with a pipe"
                 async for line in child.stdout:
@@ -116,11 +117,11 @@ class DemoControls:
         finally:
             self._sale = sale if sale.is_over else replace(sale, state="failed", failure=failure)
 
-    async def _start_child(self) -> Process:
+    async def _start_child(self, crowd_url: str) -> Process:
         """Raises `DemoFailed`, `kvstore.StartupError` and OSError."""
         url = dev_store(self._data_dir, of_users=True).url(_SALE_KEY)
         return await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "demo", "flash-sale", "--with-parent", *self._sale_options,
+            sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
             env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
 

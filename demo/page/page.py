@@ -82,7 +82,7 @@ class DemoPage:
         self._killed_s: deque[float] = deque(maxlen=_MARKS_MAX)
 
     def pages(self) -> list[Page]:
-        actions = {"kill": self._kill, "sale": self._start_sale}
+        actions = {"kill": self._kill, "sale": self._start_sale, "crowd": self._start_sale}
         return [
             Page("/demo", self._show, Who.ANYONE, actions, _changes),
             Page("/demo/emails", self._show_emails),
@@ -110,7 +110,7 @@ class DemoPage:
 
     async def _start_sale(self, visit: Visit) -> None:
         try:
-            await self._controls.start_sale()
+            await self._controls.start_sale(visit.origin if visit.text("do") == "crowd" else "")
         except ControlRefused as refused:
             raise _Refusal(refused.code, 409) from None
 

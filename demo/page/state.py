@@ -8,7 +8,7 @@ from msgspec import Struct
 
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
 NodeRole = Literal["leader", "follower", "down"]
-SaleState = Literal["preparing", "selling", "paying", "checking", "done", "failed"]
+SaleState = Literal["preparing", "crowded", "selling", "paying", "checking", "done", "failed"]
 
 
 class ControlRefused(Exception):

@@ -1,6 +1,6 @@
 """A flash sale: simulated buyers want more units of a new product than there are.
 
-1. `preparing`: sign in, and stock a new product.
+1. `preparing`: sign in, and stock a new product. `crowded` may follow: a crowd fills carts at the pages (`crowd.py`).
 2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no response comes, the buyer retries
    with the same Idempotency-Key. So the sale goes on while the store loses its leader.
 3. `paying`: archive the product, and wait until a worker has charged all orders.
@@ -18,6 +18,7 @@ import secrets
 import time
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 import kvstore
 from demo.page.local_cluster import DemoFailed
 from demo.page.state import Sale
+from demo.scenario.crowd import keep_crowding
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from demo.shoppers.tally import Tally
@@ -54,17 +56,19 @@ _PAID_WITHIN_S: Final = 90.0  # a worker that has lost its lease, or a failing p
 _RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
 _POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
 _POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
+_CROWD_S: Final = 30.0  # enough for a person to join the crowd, and to get through the queue
 _SOLD_OUT: Final = "insufficient_stock"
 _ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their units back
 
 
 class SaleOptions(Struct, frozen=True, kw_only=True):
-    """`seconds` is the time in which buyers ask for the whole stock."""
+    """`seconds` is the time in which buyers ask for the whole stock. `crowd_url` is that of the pages, or empty."""
 
     users_url: str
     orders_url: str
     units: int
     seconds: float
+    crowd_url: str = ""
 
 
 class FlashSale:
@@ -94,6 +98,11 @@ class FlashSale:
         self._tell(self._sale)
         try:
             await self._prepare()
+            if self._options.crowd_url:
+                self._change(state="crowded")
+                self._tell(self._sale)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(keep_crowding(self._options.crowd_url, self._sku), _CROWD_S)
             async with asyncio.TaskGroup() as group:
                 polling = group.create_task(self._keep_polling())
                 await self._sell()

@@ -17,6 +17,7 @@ from msgspec import Struct
 import kvstore
 from services.contracts.events import ORDER_TYPES
 from services.contracts.shop import KnownShop
+from services.orders.api.admission import SLOTS, OrderAdmission
 from services.orders.api.api_keys import ApiKeyEndpoints
 from services.orders.api.carts import CartApi
 from services.orders.api.event_stream import EventFeed
@@ -71,6 +72,7 @@ from services.shared.emails.writing import Templates
 from services.shared.events.api import add_event_endpoints
 from services.shared.events.delivery import Delivery
 from services.shared.events.sending import Networks
+from services.shared.http.admission import GATE, Gate
 from services.shared.http.cors import allow_origins
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
@@ -138,6 +140,7 @@ def create_app(
         partial(verify_guest, store, orders.apply),
         opened,
         api_keys.verify,
+        OrderAdmission(),
     )
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
@@ -173,6 +176,7 @@ def create_app(
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = new_app(store, api, access_log)
     allow_origins(app, settings.cors_origins)
+    app[GATE] = Gate(SLOTS, app[METRICS].registry)
     app[STATE].warmed_up = search.was_filled
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))

@@ -48,6 +48,8 @@ from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
+from services.pages.waiting_room import SLOTS
+from services.shared.http.admission import GATE, Gate
 from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit
 from services.shared.overlay import NO_OVERLAY, Overlay
@@ -144,6 +146,7 @@ def create_app(
         site = replace(site, overlay=Overlay(extension.overlay, *site.overlay.folders), test_cards=extension.test_cards)
         pages += extension.pages
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
+    app[GATE] = Gate(SLOTS, app[METRICS].registry)
     backends = Backends(site, app[METRICS].registry)
     app[HEALTH].orders = Monitor(backends.orders.check_readiness)
     app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))

@@ -39,7 +39,13 @@ from services.shared.untrusted_files import open_inside
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"
 _SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
-_SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
+# The form may have a field named "submit", which would hide the method.
+_RETRY_SCRIPT: Final = (
+    "const f=document.forms[0];setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
+)
+_SCRIPT_HASHES: Final = " ".join(
+    f"'sha256-{base64.b64encode(hashlib.sha256(one.encode()).digest()).decode()}'" for one in (_SCRIPT, _RETRY_SCRIPT)
+)
 # Only a larger page is compressed, such as an order of 250 lines. The size of a compressed page can betray its secrets
 # to somebody who listens to the network and can put text into the page (BREACH). A page repeats the parameters of
 # its address, and a stranger's link can choose them. So a page with parameters is never compressed.
@@ -47,7 +53,7 @@ _PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": (
-        f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'self'; img-src 'self' data:; "
+        f"default-src 'none'; script-src {_SCRIPT_HASHES}; style-src 'self'; img-src 'self' data:; "
         "font-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
     ),
     "Referrer-Policy": "same-origin",  # the bank does not learn the address of the order
@@ -112,6 +118,15 @@ def html_response(request: web.Request, body: bytes, status: int = 200) -> web.R
     response = web.Response(body=body, status=status, headers=_HEADERS)
     if len(body) > _PLAIN_BYTES_MAX and not request.query_string:
         response.enable_compression()
+    return response
+
+
+def waiting_response(visit: Visit, status: int, retry_s: int, *, resubmits: bool) -> web.Response:
+    """Return the waiting page. After `retry_s` seconds it sends the visitor's form again, or else loads its address."""
+    response = View("waiting.html", status=status, retry_s=retry_s, resubmits=resubmits).response(visit, status)
+    response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
+    if not resubmits:
+        response.headers["Refresh"] = f"{retry_s}; url={visit.link()}"
     return response
 
 
@@ -217,6 +232,7 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         _=_translator(partial(overlay.translated, language)),
         style_path=_style(overlay)[0],
         script=Markup(_SCRIPT),  # noqa: S704  # our own file
+        retry_script=Markup(_RETRY_SCRIPT),  # noqa: S704  # a constant
         languages={code: language_name(code) for code in sorted(overlay.languages)},
         decimal_text=decimal_text,
         number_text=number_text,

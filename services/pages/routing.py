@@ -21,6 +21,7 @@ has sent it. There is one exception, so that a visitor who only looks needs no c
 | it is refused | the page, with all that was typed |
 | its token is old, but it is from our page in this browser | the same. Nothing is done |
 | its author has to sign in again | the page to sign in, and then the same (`held_forms.py`) |
+| the shop is overloaded | the waiting page, which sends the same form again (`waiting_room.py`) |
 | a service is unavailable, or a limit is reached | a button that sends the same form again |
 | the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
 """
@@ -52,8 +53,9 @@ from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, 
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
+from services.pages.waiting_room import MustWait, WaitingRoom
+from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
-from services.shared.http.client_addresses import counted_client
 from services.shared.http.in_flight import read_body
 from services.shared.http.limits import Limit
 from services.shared.http.responses import NOTES
@@ -91,6 +93,7 @@ class Page(Struct, frozen=True):
     - `shared`: if the page is the same for all visitors, the names of the parameters that it reads. It is then cached.
       Its `actions` must be harmless, because they need no token.
     - `is_file`: the response is the same for all visitors and is no HTML. The cookie is neither read nor written.
+    - `stage`: the priority under overload. Forms and visitors without a cart may get another one: see `_stage_of`.
     - `upload_bytes_max`: for all files of a form together.
     """
 
@@ -102,6 +105,7 @@ class Page(Struct, frozen=True):
     shared: tuple[str, ...] | None = None
     is_file: bool = False
     upload_bytes_max: int = IMAGE_BYTES_MAX
+    stage: Stage = Stage.PAGE
 
     def __post_init__(self) -> None:
         is_for_everybody = self.shared is not None or self.is_file
@@ -131,11 +135,11 @@ class Router:
         self._check = check
         self._site = site
         self._backends = backends
-        self._limit = limit
+        self._room = WaitingRoom(site, limit)
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
         self._sent = SentForms()
-        self._shared = SharedPages(site, backends)
+        self._shared = SharedPages(site, backends, self._room)
         self._uploads = {True: 0, False: 0}  # by whether staff send them, so that strangers cannot take their places
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
@@ -154,9 +158,9 @@ class Router:
             self._check_request(request, _READS)
             if page.is_file:
                 return await self._shared.file(page.show, page.shared or (), request)
-            if self._limit is not None:
-                self._limit.take(counted_client(request))
             return await self._shared.anonymous(page.show, page.shared or (), request)
+        except MustWait as wait:
+            return self._room.page(Visit(request, self._site, self._backends, None), wait)
         except Exception as error:
             visit = Visit(request, self._site, self._backends, None)
             return _failure(visit, _refusal_of(error, visit))
@@ -176,7 +180,12 @@ class Router:
 
         response: web.StreamResponse
         try:
-            await self._admit(page, visit)
+            self._check_request(request, (*_READS, "POST"))
+            if request.method == "POST":  # first, so that a slow sender holds no slot, and a forged form is not resent
+                await self._read_form(page, visit)
+            stage = _stage_of(page, visit)
+            if visit.token_expires_soon or not _uses_cache(page, visit):
+                await self._room.enter(request, stage, request[NOTES].caller_id)
             if visit.token_expires_soon and await visit.renew(is_optional=True):
                 # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
                 # and not with a page that may be slow. Then it sends the same request again.
@@ -188,6 +197,10 @@ class Router:
                 response = await self._sent.once(visit, partial(self._respond, page, visit))
             else:
                 response = await self._respond(page, visit)
+            if stage is Stage.NEW_CART and request.method == "POST" and response.status == 303:
+                self._room.keep_position(request, response)
+        except MustWait as wait:
+            return self._room.page(visit, wait)
         except Exception as error:
             response = _failure(visit, _refusal_of(error, visit))
         remember(response)
@@ -199,23 +212,11 @@ class Router:
         if self._check is not None:
             self._check(request)
 
-    async def _admit(self, page: Page, visit: Visit) -> None:
-        """Check the request, and read its form. Raises `Refusal` or `Problem`."""
-        request = visit.request
-        self._check_request(request, (*_READS, "POST"))
-        try:
-            if self._limit is not None:
-                self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
-        finally:
-            if request.method == "POST":  # also beyond the limit, so that the response can have what was typed
-                await self._read_form(page, visit)
-
     async def _respond(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in self._site.overlay.languages:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
-        # Staff see their edits at once. A notice, and the note on an unpaid order, are no personal parts of a page.
-        if _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order):
+        if _uses_cache(page, visit):
             return await self._shared.personal(page.show, page.shared or (), visit)
         # Only the pages that emails link to: a provider may add a `token` of its own when it sends the customer back.
         path = visit.request.path.removesuffix("/documents")
@@ -302,6 +303,28 @@ def _is_shared(page: Page, request: web.Request) -> bool:
     return is_read and "lang" not in request.query and not is_plain_http(request)
 
 
+def _uses_cache(page: Page, visit: Visit) -> bool:
+    """Staff see their edits at once. A notice, and the note on an unpaid order, are no personal parts of a page."""
+    return _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order)
+
+
+def _stage_of(page: Page, visit: Visit) -> Stage | None:
+    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a cart, so
+    nobody advances by sending the order form first."""
+    if visit.is_staff:
+        return None
+    is_form = visit.request.method == "POST"
+    if page.stage is Stage.CONFIRMATION:
+        return Stage.ORDER if is_form else page.stage
+    if page.stage is Stage.PAGE and page.who is Who.SIGNED_IN:
+        return Stage.ACCOUNT
+    if page.stage not in (Stage.ORDER, Stage.CART) or _is_shared(page, visit.request):
+        return Stage.PAGE if page.shared is not None else page.stage
+    if not visit.memory.cart_units:
+        return Stage.NEW_CART
+    return page.stage if is_form else Stage.CART
+
+
 def _is_from_us(visit: Visit) -> bool:
     """Return whether the browser says that one of our own pages has sent the request."""
     headers = visit.request.headers
@@ -367,8 +390,7 @@ async def _run(page: Page, visit: Visit) -> web.Response:
 def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
     """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
     file is never written into a page."""
-    has_secret = bool(visit.uploads) or any(map(visit.is_secret, visit.form))
-    return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not has_secret
+    return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not visit.has_secret
 
 
 def _refusal_of(error: Exception, visit: Visit) -> Refusal:

@@ -7,8 +7,8 @@ page (`templates/personal.html`) are added for each response.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from typing import Final, NamedTuple, TypeVar
 
 from aiohttp import web
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -17,7 +17,11 @@ from services.pages.rendering import SharedHtml, View, html_response
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.localization import negotiate
 from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
+from services.pages.waiting_room import WaitingRoom
+from services.shared.http.admission import Stage
+from services.shared.http.responses import NOTES
 
+T = TypeVar("T")
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Query = tuple[tuple[str, str], ...]
 
@@ -39,9 +43,10 @@ class _File(NamedTuple):
 
 class SharedPages:
     """Make one per process. In all methods, `show` and `names` are the `show` and `shared` of a `Page`. They raise
-    `Refusal`."""
+    `Refusal`, and after a miss `MustWait`."""
 
-    def __init__(self, site: Site, backends: Backends) -> None:
+    def __init__(self, site: Site, backends: Backends, room: WaitingRoom) -> None:
+        self._room = room
         self._site = site
         self._backends = backends
         self._pages: Cache[SharedHtml] = backends.new_cache("pages", SHARED_TTL_S, _PAGE_REGION_BYTES)
@@ -72,7 +77,7 @@ class SharedPages:
             is_public = "public" in made.headers.get("Cache-Control", "")
             return Entry(file, len(file.body), Region.CANONICAL if is_public else None)
 
-        file = await self._files.get((request.path, query), make)
+        file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)
         return web.Response(body=file.body, headers=file.headers)
 
     async def _html(self, show: Show, names: Sequence[str], request: web.Request, language: str) -> SharedHtml:
@@ -88,7 +93,24 @@ class SharedPages:
             return Entry(html, size_bytes, None if visit.unavailable else region)
 
         reader = negotiate(request.headers.get("Accept-Language", ""), language, self._site.overlay.languages)
-        return await self._pages.get((request.rel_url.raw_path, query, reader), make)
+        stage = Stage.SEARCH if query else Stage.PAGE
+        return await self._get(self._pages, (request.rel_url.raw_path, query, reader), make, request, stage)
+
+    async def _get(
+        self,
+        cache: Cache[T],
+        key: Hashable,
+        make: Callable[[], Awaitable[Entry[T]]],
+        request: web.Request,
+        stage: Stage,
+    ) -> T:
+        async def make_in_turn() -> Entry[T]:
+            await self._room.enter(request, stage, request[NOTES].caller_id)  # if another request has failed to make it
+            return await make()
+
+        if not cache.has(key):  # a request must not make others wait for it until it is admitted itself
+            await self._room.enter(request, stage, request[NOTES].caller_id)
+        return await cache.get(key, make_in_turn)
 
 
 def _query(request: web.Request, names: Sequence[str]) -> Query:

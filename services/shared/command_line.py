@@ -5,6 +5,7 @@ Exit codes: 0 success; 1 failure, and standard error says why; 2 wrong usage. `a
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from ipaddress import ip_network
@@ -165,10 +166,12 @@ def serving_options(default_port: int) -> Callable[[F], F]:
         command = click.option(
             "--requests-per-minute",
             type=click.IntRange(0, 1_000_000_000),
-            default=0,
-            show_default="no limit",
-            help="The most that one signed-in user, or one address without a user, may send. Each worker process counts"
-            " for itself.",
+            default=1200,  # an office with a hundred shoppers stays below it, and it costs a tenth of a core
+            envvar="SHOP_RATE_LIMIT",
+            show_default=True,
+            show_envvar=True,
+            help="The rate limit of one signed-in user, or of one address without a user. 0 turns it off. Each worker"
+            " process counts for itself.",
         )(command)
         command = click.option(
             "--workers",
@@ -182,7 +185,8 @@ def serving_options(default_port: int) -> Callable[[F], F]:
             "trusted_proxies",
             multiple=True,
             help="Address or network of proxies whose X-Forwarded-For header is believed, such as 127.0.0.1 or"
-            " 10.0.0.0/8. May be repeated. The proxy must set this header, and not only pass it on.",
+            " 10.0.0.0/8. May be repeated. The proxy must set this header, and not only pass it on."
+            " SHOP_TRUSTED_PROXIES adds more, separated by spaces.",
         )(command)
         command = click.option("--insecure", is_flag=True, help=INSECURE_HELP)(command)
         command = click.option(
@@ -218,6 +222,7 @@ def serve(
     configure_logs(service)
     log = AccessLog(service) if access_log else None
     limit = Limit(service, requests_per_minute) if requests_per_minute else None
+    more["trusted_proxies"] += tuple(os.environ.get("SHOP_TRUSTED_PROXIES", "").split())
     serving = Serving(access_log=log, limit=limit, **more)
     if workers > 1:
         sys.exit(run_workers(workers, serving))

@@ -64,19 +64,17 @@ class PaymentResults:
         is_full = len(self._watches) >= self._count_max or self._of_users[user_id] >= WAITING_EACH_MAX
         if not wait_s or is_full or state.stopping or (found is not None and is_enough(*found)):
             return found
-        state.in_flight -= 1  # it only waits, so it must not keep other requests out
         try:
-            async with self._watch(key, revision, user_id) as changes, asyncio.timeout(wait_s):
-                async for change in changes:
-                    assert change.record is not None  # deletes are not watched
-                    if is_enough(*(found := self._seen(change.record))):
-                        break
+            with state.waiting(request):
+                async with self._watch(key, revision, user_id) as changes, asyncio.timeout(wait_s):
+                    async for change in changes:
+                        assert change.record is not None  # deletes are not watched
+                        if is_enough(*(found := self._seen(change.record))):
+                            break
         except kvstore.KvError as error:
             log.warning("the watch of a payment has ended", code=error.code)
         except TimeoutError:
             return found
-        finally:
-            state.in_flight += 1
         return found
 
     async def close(self, _: web.Application) -> None:

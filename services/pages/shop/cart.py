@@ -20,6 +20,7 @@ from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, REFUSALS
 from services.shared.api import paging
+from services.shared.http.admission import Stage
 
 _CODE: Final = re.compile(ONE_CODE)
 _NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")
@@ -211,4 +212,4 @@ def _count(visit: Visit, cart: CartBody | None) -> None:
     visit.memory.cart_units = sum(line.quantity for line in cart.lines) if cart is not None else 0
 
 
-PAGES: Final = [Page("/cart", show_cart, actions={"update": update})]
+PAGES: Final = [Page("/cart", show_cart, actions={"update": update}, stage=Stage.CART)]

@@ -27,6 +27,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import BILLING, N_
 from services.shared.api import paging
+from services.shared.http.admission import Stage
 
 
 async def saved_addresses(visit: Visit) -> list[AddressBody]:
@@ -171,4 +172,4 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     return f"/orders/{order.id}"
 
 
-PAGES: Final = [Page("/checkout", show_checkout, actions={"order": submit})]
+PAGES: Final = [Page("/checkout", show_checkout, actions={"order": submit}, stage=Stage.ORDER)]

@@ -24,6 +24,7 @@ from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_image
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
+from services.shared.http.admission import Stage
 
 ID: Final = "{id:[0-9]+}"
 _IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have no image
@@ -73,7 +74,7 @@ _ORDER_ACTIONS: Final = {
     "return": request_return,
 }
 PAGES: Final = [
-    Page(f"/orders/{ID}", show_order, Who.BUYER, _ORDER_ACTIONS, order_changes),
-    Page(f"/orders/{ID}/to-bank", go_to_bank, Who.BUYER),
-    Page(f"/orders/{ID}/from-bank", come_from_bank, Who.BUYER),
+    Page(f"/orders/{ID}", show_order, Who.BUYER, _ORDER_ACTIONS, order_changes, stage=Stage.CONFIRMATION),
+    Page(f"/orders/{ID}/to-bank", go_to_bank, Who.BUYER, stage=Stage.CONFIRMATION),
+    Page(f"/orders/{ID}/from-bank", come_from_bank, Who.BUYER, stage=Stage.CONFIRMATION),
 ]

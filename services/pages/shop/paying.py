@@ -23,6 +23,7 @@ from services.pages.routing import redirect
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, PAYMENT_FLOWS
+from services.shared.http.in_flight import release_slot
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually responds within two seconds
 
@@ -120,6 +121,7 @@ async def _result(visit: Visit, order_id: int, attempt: int, *, was_at_bank: boo
     """Return a payment when it has a result, or after a few seconds. For a customer who comes from the
     bank, also wait while it is `requires_action`. Return None if the service does not tell."""
     path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": _RESULT_WITHIN_S}
+    release_slot(visit.request)  # a slow provider must not keep other customers waiting
     with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
         reply = await visit.orders.send("GET", path, parameters=wait)
         if was_at_bank and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:

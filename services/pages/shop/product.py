@@ -24,6 +24,7 @@ from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
+from services.shared.http.admission import Stage
 
 _SUMMARY_CHARS_MAX: Final = 300  # search engines show less, and the page has the whole description
 _SUMMARY_HTML_CHARS: Final = 2000  # that a summary is made from. A whole description may cost more than its page
@@ -134,6 +135,7 @@ PAGES: Final = [
         show_product,
         actions={"add": cart.add},
         shared=("sku", "image"),
+        stage=Stage.CART,
     ),
     Page("/variant", show_variant),
     Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_image, is_file=True),

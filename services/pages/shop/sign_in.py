@@ -14,6 +14,7 @@ from services.pages.shop.cart import users_cart
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit, own_address
 from services.pages.wording import N_
+from services.shared.http.admission import Stage
 
 
 async def show_sign_in(visit: Visit) -> View:
@@ -92,8 +93,8 @@ async def _to_shop(visit: Visit) -> web.Response:
 
 
 PAGES: Final = [
-    Page("/sign-in", show_sign_in, actions={"sign-in": sign_in}),
-    Page("/sign-out", _to_shop, actions={"sign-out": sign_out}),
-    Page("/register", show_registration, actions={"register": register}),
-    Page("/recovery", show_recovery, actions={"ask": ask_for_link, "set": set_password}),
+    Page("/sign-in", show_sign_in, actions={"sign-in": sign_in}, stage=Stage.ACCOUNT),
+    Page("/sign-out", _to_shop, actions={"sign-out": sign_out}, stage=Stage.ACCOUNT),
+    Page("/register", show_registration, actions={"register": register}, stage=Stage.ACCOUNT),
+    Page("/recovery", show_recovery, actions={"ask": ask_for_link, "set": set_password}, stage=Stage.ACCOUNT),
 ]

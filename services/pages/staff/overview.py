@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -17,11 +18,13 @@ from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, WORK_LISTS
 from services.shared.api import paging
+from services.shared.http.admission import GATE
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
 _OF_EACH_LIST: Final = 5  # a link leads to the others
 _JOBS_SHOWN: Final = 25
 _LATE: Final = timedelta(seconds=15)  # a job is also due while it runs, and a provider may need ten seconds
+_QUEUE_SHOWN_S: Final = 24 * 3600  # an owner who looks once a day learns of it
 _YEARS: Final = range(2000, 3000)  # near the ends of the calendar, the day before or after does not exist
 
 
@@ -86,9 +89,11 @@ async def show_overview(visit: Visit) -> View:
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
+    queued_s = visit.request.app[GATE].refused_s
     return View(
         "staff/overview.html",
         alerts=alerts,
+        queued_at=datetime.fromtimestamp(queued_s, UTC).isoformat() if time.time() - queued_s < _QUEUE_SHOWN_S else "",
         restore=restore,
         backup=await visit.orders.get("/v1/shop/backup", BackupBody),
         urgent=urgent,

@@ -54,6 +54,10 @@ class Cache(Generic[T]):
         self._making: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
         self._hits, self._misses = lookups.labels(name, "hit"), lookups.labels(name, "miss")
 
+    def has(self, key: Hashable) -> bool:
+        """Return whether a value is cached, or is being made."""
+        return any(key in entries for entries in self._regions.values()) or key in self._making
+
     async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
         """Return the cached value, or the one that `make` returns. Raises `Refusal`, and whatever `make` raises."""
         for entries in self._regions.values():

@@ -25,8 +25,9 @@ from services.pages.visitor.cookie import Memory, SignedIn, is_plain_http
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
+from services.shared.http.admission import GATE
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
-from services.shared.http.client_addresses import client_address, user_agent
+from services.shared.http.client_addresses import client_address, from_pages, user_agent
 from services.shared.http.responses import NOTES, REQUEST_ID_HEADER
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import Renewed
@@ -128,7 +129,7 @@ class Visit:
         self.is_stream = False
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
-            headers[FORWARDED_FOR] = address
+            headers[FORWARDED_FOR] = from_pages(address, request.app[GATE].backlog_s)
         self._to_users, self._to_orders = headers, dict(headers)
         self.users = Service(backends.users, lambda _: self._to_users)
         self.orders = Service(backends.orders, self._headers_for_orders)
@@ -140,7 +141,7 @@ class Visit:
         cls, request: web.Request, site: Site, backends: Backends, query: Sequence[tuple[str, str]], language: str
     ) -> Visit:
         """Return the visit for which a shared page is made. It has only the path, this query and the reader's locale.
-        Its calls have no token, but still name the visitor's address, for the rate limit of the order service."""
+        Its calls have no token, but still name the visitor's address."""
         notes = request[NOTES]
         caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
@@ -324,6 +325,11 @@ class Visit:
         """Return whether a field must never be written into a page: a password, or the code that comes with one."""
         is_password = "password" in name.partition(":")[0]  # a SKU may follow the colon
         return is_password or (name == "code" and "password" in self.form)
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether the form has a password or a file, so that no page can offer to send it again."""
+        return bool(self.uploads) or any(map(self.is_secret, self.form))
 
     def shows(self, form_id: str) -> bool:
         """Note that the page has this form. Return whether it is the one that was sent."""

@@ -14,9 +14,9 @@ The arguments of a handler say what it needs. `body` is a `RequestBody`, `query`
 the path parameter of that name. A handler returns a response, or the `Response` of a command: a write with an
 idempotency key (`shared/store/idempotency.py`). For bodies that are not JSON, see `uploads.py`.
 
-Before the handler runs, the request passes authentication, the rate limit and validation. An invalid or unexpected body
-or query gets an error response that names the field. A malformed path parameter gives 404, as in `GET /v1/orders/abc`.
-It gives 400 if the request would create a resource with that name.
+Before the handler runs, the request passes authentication, the rate limit, validation and admission. An invalid or
+unexpected body or query gets an error response that names the field. A malformed path parameter gives 404, as in
+`GET /v1/orders/abc`. It gives 400 if the request would create a resource with that name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import re
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from functools import cache, partial
-from typing import Any, Final, TypeVar, get_type_hints
+from typing import Any, Final, Protocol, TypeVar, get_type_hints
 from urllib.parse import quote
 
 import msgspec
@@ -39,8 +39,9 @@ import kvstore
 from services.shared.api.etags import check_match, require_match
 from services.shared.api.uploads import Upload, UploadReader
 from services.shared.auth.tokens import API_KEY_START, GUEST_TOKEN_START, Caller, Role, Scope, Tokens
+from services.shared.http.admission import Overloaded, Stage
 from services.shared.http.bodies import BodyReader, RequestBody, field_error
-from services.shared.http.client_addresses import client_address, counted_client, origin_of
+from services.shared.http.client_addresses import client_address, counted_client, limited_client, origin_of
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.responses import NOTES, command_response
 from services.shared.problems import PROBLEMS, Problem, parameter_problem
@@ -256,6 +257,16 @@ delete = partial(endpoint, "DELETE")
 # --- serving ----------------------------------------------------------------------------------------------------------
 
 
+class Admission(Protocol):
+    """How a service orders its customers' requests under overload (`shared/http/admission.py`)."""
+
+    def stage_of(self, declared: Endpoint) -> Stage:
+        """Return how far a customer who calls an endpoint has come."""
+
+    async def enter(self, request: web.Request, stage: Stage) -> None:
+        """Wait for a slot. Raises `Overloaded`."""
+
+
 class Bound(Struct, frozen=True):
     """An endpoint and the object whose method handles it."""
 
@@ -278,9 +289,12 @@ class Api:
         verify_guest: VerifyGuest | None = None,
         open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
         verify_key: Callable[[str], Awaitable[Caller]] | None = None,
+        admission: Admission | None = None,
     ) -> None:
         """`limit` is the rate limit of each signed-in user, and of each IP address for anonymous requests. `allowance`
-        is a customer's daily storage quota. `open_texts` decrypts the encrypted texts in a JSON response."""
+        is a customer's daily storage quota. `open_texts` decrypts the encrypted texts in a JSON response.
+        With `admission`, customers' requests wait for their turn under overload."""
+        self._admission = admission
         self._open_texts = open_texts
         self.title = title
         self.description = description
@@ -329,7 +343,9 @@ class Api:
         allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
         has_condition = declared.condition is not Condition.NONE
         adds = allowance is not None and declared.method not in ("GET", "DELETE")
-        target = _target_of(declared.path)
+        target, admission = _target_of(declared.path), self._admission
+        stage = admission.stage_of(declared) if admission is not None else Stage.PAGE
+        is_limited = stage.is_rate_limited and not declared.signed
 
         async def check_and_handle(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
@@ -340,8 +356,8 @@ class Api:
                 call._caller = await self._caller(request, declared)
             if call._caller is not None:
                 request[NOTES].caller_id = call._caller.user_id
-            if limit is not None and not declared.signed:
-                client = counted_client(request) if call._caller is None else call._caller.user_id
+            client = limited_client(request, request[NOTES].caller_id) if is_limited and limit is not None else None
+            if client is not None and limit is not None:
                 request[NOTES].limit_headers = limit.headers(limit.take(client))
             if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
                 if not anyone or declared.checks_token:
@@ -379,6 +395,13 @@ class Api:
                     raise Problem("malformed_request", "This request takes no body; send it without one")
             if needs_match:
                 require_match(request)
+            if admission is not None and call.staff_if_any is None and not declared.signed:
+                try:
+                    await admission.enter(request, stage)
+                except Overloaded:
+                    if limit is not None:
+                        limit.give_back(client)
+                    raise
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
             if declared.idempotent:
@@ -405,8 +428,8 @@ class Api:
             except Problem as problem:
                 if problem.code not in all_problems:  # then the OpenAPI document is wrong
                     log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
-                if declared.signed and limit is not None:  # so that nobody can guess signatures without limit
-                    limit.take(counted_client(request))
+                if declared.signed:
+                    self._count_guess(request)
                 raise
 
         return watched if uploads is None else uploads.around(watched)
@@ -434,9 +457,13 @@ class Api:
                 raise _nothing_there()
             return guest
         except Problem:
-            if self._limit is not None:  # so that nobody can guess tokens without limit
-                self._limit.take(counted_client(request))
+            self._count_guess(request)
             raise
+
+    def _count_guess(self, request: web.Request) -> None:
+        """Count a wrong token or signature against the rate limit of its address. Raises `Problem`."""
+        if self._limit is not None:
+            self._limit.take(counted_client(request))
 
 
 def bearer_token(request: web.Request) -> str:

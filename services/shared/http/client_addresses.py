@@ -8,11 +8,15 @@ trusts no proxy by default, not even one on the same machine: only the operator 
 Each proxy adds an address on the right. So the client is the first address from the right that is not a trusted proxy.
 Example: in `6.6.6.6, 203.0.113.9, 10.0.0.2` with the trusted proxy 10.0.0.2, the client is 203.0.113.9. The first
 address may be forged.
+
+The pages are a proxy too. They append `%pages=N` to the visitor's address, to say that they have admitted this visitor,
+and that new customers wait N seconds. A header of its own would need a secret, because other proxies would pass it on.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
@@ -20,7 +24,7 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import NOTES, Client
 from services.shared.store.audit_log import Origin
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -33,6 +37,7 @@ _HOME_BITS: Final = 56
 # In networks that only have IPv6, the addresses of all IPv4 clients begin like this (RFC 6052).
 _TRANSLATED: Final = ipaddress.IPv6Network("64:ff9b::/96")
 _HOPS_MAX: Final = 16  # no deployment has more proxies in a row
+_FROM_PAGES: Final = re.compile(r"%pages=([0-9]{1,9})\Z")
 _WARNINGS_MAX: Final = 8  # strangers can cause some of them
 _AGENT_CHARS_MAX: Final = 200  # those of browsers have some 120
 
@@ -47,8 +52,8 @@ class Proxies:
         self._networks = tuple(map(_network, networks))
         self._warned: set[str] = set()
 
-    def client_of(self, request: web.Request) -> str:
-        """Return the client's address, or an empty text if the socket has none."""
+    def client_of(self, request: web.Request) -> Client:
+        """Return the client of a request."""
         address = request.remote or ""
         is_trusted = self._trusts(address)
         hops = ",".join(request.headers.getall(HEADER, ())).split(",")
@@ -59,18 +64,21 @@ class Proxies:
                 self._warn(
                     f"if a proxy on this machine passes requests on, let it set {HEADER}, and add --trusted-proxy"
                 )
-            return address
+            return Client(address)
         if not is_trusted:
             self._warn(f"{HEADER} of {address} is ignored; if this is your proxy, add --trusted-proxy {address}")
-            return address
+            return Client(address)
+        backlog_s = None
         for hop in reversed(hops[-_HOPS_MAX:]):
             parsed = _parse(hop.strip()[:_ADDRESS_CHARS_MAX])
             if parsed is None:
                 break
             address = str(parsed)
+            if marked := _FROM_PAGES.search(hop):
+                backlog_s = int(marked[1])
             if not self._trusts(address):
                 break
-        return address
+        return Client(address, True, backlog_s)
 
     def _trusts(self, address: str) -> bool:
         parsed = _parse(address)
@@ -86,9 +94,22 @@ class Proxies:
 PROXIES: Final = web.AppKey("proxies", Proxies)
 
 
+def client_of(request: web.Request) -> Client:
+    """Return the client of a request."""
+    notes = request[NOTES]
+    if notes.client is None:
+        notes.client = request.app[PROXIES].client_of(request)
+    return notes.client
+
+
 def client_address(request: web.Request) -> str:
     """Return the client's address, or an empty text if the socket has none."""
-    return request.app[PROXIES].client_of(request)
+    return client_of(request).address
+
+
+def from_pages(address: str, backlog_s: float) -> str:
+    """Return the value of `HEADER` with which the pages call a service for a visitor."""
+    return f"{address}%pages={backlog_s:.0f}"
 
 
 def counted_address(address: str) -> str | None:
@@ -104,9 +125,19 @@ def counted_address(address: str) -> str | None:
     return str(parsed)
 
 
+def limited_client(request: web.Request, user_id: int | None = None) -> int | str | None:
+    """Return the name under which the rate limit counts a request: its user, or else its address.
+
+    Returns None if the pages have counted it already, or if it comes directly from this machine. That is an operator's
+    tool, or a proxy that nobody has declared, whose clients would all share one limit."""
+    client = client_of(request)
+    if client.pages_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
+        return None
+    return counted_client(request) if user_id is None else user_id
+
+
 def counted_client(request: web.Request) -> str:
-    """Return the name under which the rate limit of a process counts a client without a user. The limit protects the
-    process, so it also counts the address of this machine."""
+    """Return the name under which a process counts a client without a user, also if it is on this machine."""
     address = client_address(request)
     return counted_address(address) or address
 

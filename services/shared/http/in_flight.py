@@ -1,14 +1,17 @@
-"""Counts the requests in flight, and sheds load above a limit.
+"""Counts the requests in flight, and sheds load above a limit. `admission.py` normally keeps them far below it.
 
-A request is in flight while the service works on it. Two kinds do not count, because the service only waits:
-- **Its body is still arriving** (`read_body`). Otherwise, strangers who announce bodies and send none could use up all
-  slots, and everybody would get a 503.
+A request is in flight while the service works on it. It does not count, and has no slot, while the service only waits:
+- **Its body is still arriving** (`read_body`). Otherwise, strangers who announce bodies and send none could keep
+  everybody else out.
+- **It waits for its turn, or for a payment** (`State.waiting`).
 - **Its response is a stream** (`began_to_stream`). It lasts until its client leaves.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -50,8 +53,26 @@ class State:
         if self.in_flight > IN_FLIGHT_MAX:
             raise Problem("overloaded", f"{IN_FLIGHT_MAX} requests are in flight; try again in a moment")
 
+    @contextmanager
+    def waiting(self, request: web.Request) -> Iterator[None]:
+        """Do not count a request during a block in which it only waits. It loses its slot, and finishes without one."""
+        release_slot(request)
+        self.in_flight -= 1
+        try:
+            yield
+        finally:
+            self.in_flight += 1
+
 
 STATE: Final = web.AppKey("state", State)
+
+
+def release_slot(request: web.Request) -> None:
+    """Pass the request's slot on to the next one, if it has a slot."""
+    notes = request[NOTES]
+    release, notes.release_slot = notes.release_slot, None
+    if release is not None:
+        release()
 
 
 def began_to_stream(request: web.Request) -> None:
@@ -59,6 +80,7 @@ def began_to_stream(request: web.Request) -> None:
     and mostly waits for events. So it must not keep other requests out. The caller has to limit the number of
     streams."""
     state = request.app[STATE]
+    release_slot(request)
     request[NOTES].is_stream = True
     state.in_flight -= 1
     state.streams += 1
@@ -74,19 +96,17 @@ async def read_body(request: web.Request) -> bytes:
     if has_whole_body(request):
         return await request.read()
     state = request.app[STATE]
-    state.in_flight -= 1
     try:
-        async with asyncio.timeout(None) as scope:
-            state.arriving.begin(scope, partial(scope.reschedule, 0.0))
-            try:
-                body = await request.read()
-            finally:
-                state.arriving.end(scope)
+        with state.waiting(request):
+            async with asyncio.timeout(None) as scope:
+                state.arriving.begin(scope, partial(scope.reschedule, 0.0))
+                try:
+                    body = await request.read()
+                finally:
+                    state.arriving.end(scope)
     except TimeoutError:
         raise Problem("body_timeout", f"Send the whole body at once, within {BODY_TIMEOUT_S:g} s") from None
     except (ConnectionError, web.RequestPayloadError):
         raise Problem("malformed_request", "The body ended too early, or is not valid HTTP") from None
-    finally:
-        state.in_flight += 1
     state.check_room()
     return body

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from aiohttp import web
 from msgspec import Struct
@@ -13,14 +14,25 @@ from services.shared.store.idempotency import Response
 from services.shared.store.ids import random_bits
 
 
+class Client(NamedTuple):
+    """`address` is empty if the socket has none. `is_forwarded` says that it comes from a trusted proxy.
+    `pages_backlog_s` is None unless that proxy is the pages."""
+
+    address: str
+    is_forwarded: bool = False
+    pages_backlog_s: int | None = None
+
+
 class Notes(Struct, gc=False):
     """The facts that a service collects about a request. They are one object, because aiohttp is slow to find out that
     a request lacks a key."""
 
     request_id: str
+    client: Client | None = None  # `client_addresses.py` finds it when it is first needed
     caller_id: int | None = None  # the user's id for the access log, if the caller is known
     limit_headers: dict[str, str] | None = None  # they say how much is left of the client's rate limit
     is_stream: bool = False
+    release_slot: Callable[[], None] | None = None  # set while the request has a slot (`admission.py`)
 
 
 NOTES: Final = web.RequestKey("notes", Notes)

@@ -39,7 +39,7 @@ from services.shared.api.openapi import encoded_document
 from services.shared.http import cors
 from services.shared.http.bodies import BODY_BYTES_MAX
 from services.shared.http.client_addresses import PROXIES, Proxies
-from services.shared.http.in_flight import STATE, State
+from services.shared.http.in_flight import STATE, State, release_slot
 from services.shared.http.responses import (
     NOTES,
     REQUEST_ID_HEADER,
@@ -170,6 +170,7 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         except Exception as error:
             response = problem_response(_problem_for(error, request, request_id), request.path, request_id)
         finally:
+            release_slot(request)
             if notes.is_stream:
                 state.streams -= 1
             else:

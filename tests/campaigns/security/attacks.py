@@ -65,6 +65,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
+    "crowding-out": (
+        "services/shared/http/test_admission.py::test_a_flood_from_one_address_comes_after_everybody_else",
+        "services/pages/test_waiting_room.py::test_the_rate_limit_counts_only_uncached_work",
+    ),
+    "queue-jumping": (
+        "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_priority",
+        "services/shared/http/test_admission.py::test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages",
+    ),
+    "waiting-form": (
+        "services/pages/test_waiting_room.py::test_the_waiting_page_resubmits_no_password_and_no_foreign_form",
+    ),
     "slow-clients": ("services/shared/http/test_slow_clients.py",),
     "hidden-request": (
         "services/shared/http/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",

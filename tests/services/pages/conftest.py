@@ -19,6 +19,8 @@ from services.pages.app import create_app
 from services.pages.visitor import visit
 from services.pages.visitor.visit import Site
 from services.shared.auth.tokens import Role
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.limits import Limit
 from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import attacked, cheap_hashes, store
@@ -41,7 +43,13 @@ class Pages:
         self.store, self.paid, self._stack = store, paid, stack
         self._numbers = itertools.count(1)
 
-    async def serve(self, open_extension: Any = None, store: kvstore.Client | None = None, **settings: Any) -> None:
+    async def serve(
+        self,
+        open_extension: Any = None,
+        store: kvstore.Client | None = None,
+        limit: Limit | None = None,
+        **settings: Any,
+    ) -> None:
         """Start another process of the pages. New visitors come to this one. It has no cache unless `settings` ask
         for one, so that a test sees its changes at once."""
         settings.setdefault("has_cache", False)
@@ -49,7 +57,10 @@ class Pages:
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
         }
         site = Site(**{"secret": SECRET, "zone": UTC, "test_cards": TEST_CARDS, **urls, **settings})
-        app = create_app(store or as_program(self.store, "pages"), site=site, open_extension=open_extension)
+        app = create_app(
+            store or as_program(self.store, "pages"), None, limit, site=site, open_extension=open_extension
+        )
+        app[PROXIES] = Proxies(["127.0.0.1"])
         self.server = await self._stack.enter_async_context(TestServer(app))
 
     async def guest(self, **headers: str) -> Visitor:

@@ -7,7 +7,8 @@ import secrets
 
 import pytest
 
-from services.pages import routing, wording
+from services.pages import waiting_room, wording
+from services.pages.visitor import cookie
 from services.pages.visitor.backend import Refusal
 from services.shared.auth.tokens import Role
 from services.shared.http.limits import Limit
@@ -107,20 +108,23 @@ async def test_a_browser_that_has_lost_its_cookie_gets_a_new_one(pages: Pages) -
     assert "Welcome" in (await guest.submit("register", {"password": PASSWORD})).text()
 
 
-async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(pages: Pages) -> None:
+async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ada = await at_checkout(await pages.customer())
     tab = await other_tab(ada).open()
     await tab.submit("order", ADDRESS)
     await ada.submit("order", ADDRESS | {"line1": "7 Other Road"}, 409)
     assert "7 Other Road" in ada.text("#typed")
 
+    await pages.serve(limit=(limit := Limit("pages", 1)))
+    monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise its cookies would need https
+    monkeypatch.setattr(waiting_room, "WAIT_S", 0)
+    ada.url = ada.url.with_port(pages.server.port)
+    ada.session.headers["X-Forwarded-For"] = "192.0.2.1"
     await ada.open("/account/addresses")
-    with pytest.MonkeyPatch.context() as patch:
-        used_up = Limit(0.001, 1)
-        used_up.take(int(ada.fields("add")["author"].partition(":")[2]))
-        admit = routing.Router._admit
-        patch.setattr(routing.Router, "_admit", lambda self, *a: setattr(self, "_limit", used_up) or admit(self, *a))
-        await ada.submit("add", ADDRESS, 429)
+    assert limit.wait_s(int(ada.fields("add")["author"].partition(":")[2]))
+    await ada.submit("add", ADDRESS, 429)
     assert ada.page.select("main form input[value='12 Bell Yard']")
 
 

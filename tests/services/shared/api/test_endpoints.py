@@ -19,6 +19,7 @@ from services.shared.api.openapi import document as document_of
 from services.shared.api.paging import Page, PageQuery, cursor_of, page_of
 from services.shared.auth.tokens import Role, Tokens
 from services.shared.http.bodies import RequestBody
+from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Limit
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
@@ -105,7 +106,9 @@ class Setup:
         self.tokens = Tokens(SigningKeys(store))
         self.api = Api("Things", "For tests.", self.tokens, Idempotency(store, Service.ORDERS), limit)
         self.api.add(Things(store), tag="Things")
-        self.client: TestClient[Any, Any] = TestClient(TestServer(new_app(store, self.api)))
+        app = new_app(store, self.api)
+        app[PROXIES] = Proxies(["127.0.0.1"])
+        self.client: TestClient[Any, Any] = TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"})
 
     async def __aenter__(self) -> Setup:
         await self.client.start_server()

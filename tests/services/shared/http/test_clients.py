@@ -19,6 +19,7 @@ from services.shared.http.client_addresses import (
     counted_client,
     user_agent,
 )
+from services.shared.http.responses import NOTES, Notes
 
 
 def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequence[str] | None = None) -> web.Request:
@@ -26,6 +27,7 @@ def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequenc
     app[PROXIES] = Proxies(["10.0.0.0/8", "2001:db8:ffff::/48", "127.0.0.1", "::1"] if proxies is None else proxies)
     headers = CIMultiDict([*(("X-Forwarded-For", value) for value in forwarded), ("User-Agent", agent)])
     request = make_mocked_request("GET", "/", headers=headers, app=app)
+    request[NOTES] = Notes("id")
     return request.clone(remote=remote)
 
 
@@ -86,7 +88,7 @@ def test_a_proxy_whose_clients_all_count_as_one_is_logged_once(
 ) -> None:
     request = request_from(remote, *forwarded, proxies=proxies)
     with capture_logs() as logs:
-        assert {client_address(request) for _ in range(3)} == {remote}
+        assert {request.app[PROXIES].client_of(request).address for _ in range(3)} == {remote}
     assert [cure in line["why"] for line in logs] == [True]
 
 

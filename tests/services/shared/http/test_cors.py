@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import kvstore
 from services.orders import app as orders
 from services.orders.command import main as orders_command
+from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.in_flight import IN_FLIGHT_MAX, STATE
 from services.shared.http.limits import Limit
 from services.users import app as users
@@ -26,7 +27,8 @@ PREFLIGHT = {"Access-Control-Request-Method": "POST"}
 async def test_only_a_named_origin_reads_responses_and_errors(store: kvstore.Client, service: Any) -> None:
     settings = service.Settings(cors_origins=["https://App.example:443/"])
     app = service.create_app(store, None, Limit("tests", 1), settings)
-    async with TestClient(TestServer(app)) as client:
+    app[PROXIES] = Proxies(["127.0.0.1"])
+    async with TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"}) as client:
         for origin in ("null", "", "http://app.example", f"{APP}:8443", f"{APP}.evil.example"):
             refused = await client.options("/v1/events", headers={"Origin": origin, **PREFLIGHT})
             await problem(refused, 403, "origin_not_allowed")

@@ -1,0 +1,33 @@
+"""A crowd at the pages during a flash sale, so that a person in a browser can see the waiting page."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import aiohttp
+
+from services.shared.http.connections import connections_max, raise_descriptor_limit
+
+_VISITORS: Final = 1000  # twice as many as the queue of one process holds
+
+
+async def keep_crowding(pages_url: str, sku: str) -> None:
+    """Let new visitors add a product to their carts, until the task is cancelled. None of them buys it."""
+    raise_descriptor_limit()
+    form = {"do": "add", "sku": sku, "quantity": "1"}
+
+    async def arrive() -> None:
+        while True:
+            try:
+                async with session.post(f"{pages_url}/products/{sku}", data=form, allow_redirects=False) as response:
+                    await response.read()
+                    retry_s = int(response.headers.get("Retry-After", 0))
+            except (aiohttp.ClientError, TimeoutError):  # like a person, this visitor gives way to the next one
+                retry_s = 1
+            await asyncio.sleep(retry_s)
+
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0), cookie_jar=aiohttp.DummyCookieJar(), headers={"Origin": pages_url}
+    ) as session:
+        await asyncio.gather(*(arrive() for _ in range(min(_VISITORS, connections_max() // 2))))

@@ -1,0 +1,62 @@
+"""The order in which the API serves customers under overload. It is that of the pages (`shared/http/admission.py`).
+
+Calls of the pages are never refused here, because their visitors have already waited there. While the pages have a
+queue, a direct order waits as long as a new visitor does, so the API is no way around it.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from aiohttp import web
+from cachetools import TTLCache
+
+from services.shared.api.endpoints import Endpoint
+from services.shared.http.admission import BACKLOG_KNOWN_S, GATE, Overloaded, Stage
+from services.shared.http.client_addresses import client_of
+
+SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
+_ORDERS: Final = ("/v1/orders", "/v1/guest-orders")
+_REFUSED_MAX: Final = 50_000  # some 15 MB. With more, the oldest ones lose their position
+_REFUSED_KEPT_S: Final = 600  # as long as a ticket of the pages
+
+
+class OrderAdmission:
+    """Make one per process."""
+
+    def __init__(self) -> None:
+        # When a refused request first arrived, by the hash of its idempotency key.
+        self._arrivals: TTLCache[int, float] = TTLCache(_REFUSED_MAX, _REFUSED_KEPT_S)
+        self._backlog_s = self._backlog_until_s = 0.0  # of the pages
+
+    def stage_of(self, declared: Endpoint) -> Stage:
+        """Return how far a customer who calls an endpoint has come."""
+        path, is_read = declared.path, declared.method == "GET"
+        if path.startswith("/v1/orders/{id}"):
+            return Stage.CONFIRMATION if is_read and "/documents" not in path else Stage.ORDER
+        if not is_read and path in (*_ORDERS, "/v1/carts", "/v1/quote"):
+            return Stage.ORDER if path in _ORDERS else Stage.NEW_CART
+        if path.startswith(("/v1/carts", "/v1/payment-methods")):
+            return Stage.CART
+        if path.startswith(("/v1/pictures/", "/v1/shop/logo")):
+            return Stage.FILE
+        return Stage.SEARCH if path == "/v1/products" else Stage.PAGE
+
+    async def enter(self, request: web.Request, stage: Stage) -> None:
+        """Wait for a slot. A retry with the same idempotency key keeps its position. Raises `Overloaded`."""
+        key, now_s = request.headers.get("Idempotency-Key"), time.time()
+        if (backlog_s := client_of(request).pages_backlog_s) is not None:
+            if backlog_s:
+                self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_KNOWN_S
+            return
+        arrived_s = self._arrivals.get(hash(key), now_s)
+        is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDERS
+        try:
+            if is_behind_queue and (left_s := arrived_s + self._backlog_s - now_s) > 0:
+                raise Overloaded(left_s)
+            await request.app[GATE].enter(request, stage, arrived_s)
+        except Overloaded:
+            if key is not None:
+                self._arrivals[hash(key)] = arrived_s
+            raise

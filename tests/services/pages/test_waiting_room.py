@@ -1,0 +1,157 @@
+"""The waiting page, its ticket, and the rate limit of the pages."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from services.pages import waiting_room
+from services.pages.shop import paying
+from services.pages.visitor import cookie
+from services.shared.http import admission
+from services.shared.http.admission import GATE, Gate, Stage
+from services.shared.http.limits import Limit
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.shop.shop import PASSWORD
+
+ADA = {"X-Forwarded-For": "192.0.2.1"}
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Let no request wait. Return the clock of the tickets, which stands still until its `now_s` is changed."""
+    for module, name in ((admission, "WAIT_S"), (waiting_room, "WAIT_S"), (waiting_room, "_DELAY_MAX_S")):
+        monkeypatch.setattr(module, name, 0)
+    made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s)
+    monkeypatch.setattr(waiting_room, "time", made)
+    return made
+
+
+@pytest.fixture
+def entered(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
+    """Return the stage and the arrival of each request that has asked the pages for a slot."""
+    found, enter = [], Gate.enter
+
+    async def record(gate: Gate, request: object, stage: Stage, arrived_s: float) -> None:
+        if not request.path.startswith("/v1/"):  # type: ignore[attr-defined]
+            found.append((stage, arrived_s))
+        await enter(gate, request, stage, arrived_s)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(Gate, "enter", record)
+    return found
+
+
+@contextmanager
+def overloaded(pages: Pages) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for pool in set(pages.server.app[GATE]._pools):
+            patch.setattr(pool, "free", 0)
+        yield
+
+
+async def resubmit(visitor: Visitor) -> Visitor:
+    fields = {str(one["name"]): str(one["value"]) for one in visitor.page.select("form[data-retry] input")}
+    return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})
+
+
+async def test_a_buyer_keeps_the_first_arrival_through_all_stages_and_processes(
+    pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
+) -> None:
+    await pages.serve(has_cache=True)
+    ada, arrived_s = await (await pages.guest(**{"Accept-Language": "de"})).open("/products/cup"), clock.now_s
+    entered.clear()
+    with overloaded(pages):
+        await ada.submit("add", status=503)
+        assert ada.headers is not None
+        assert (ada.headers["Retry-After"], ada.headers["Cache-Control"]) == ("1", "no-store")
+        assert ("Warteschlange" in ada.text(), len(ada.html) < 1500) == (True, True)
+        cached = await Visitor(ada.session, ada.url).open()
+        assert cached.headers is not None
+        assert ("public" in cached.headers["Cache-Control"], "Set-Cookie" in cached.headers) == (True, False)
+    assert (await resubmit(ada)).status == 503, "reloading is pointless, even if a slot is free"
+    clock.now_s += 1
+    await pages.serve()
+    ada.url = ada.url.with_port(pages.server.port)
+    await (await resubmit(ada)).open("/checkout")
+    with overloaded(pages):
+        await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}, 503)
+    clock.now_s += 1
+    replay = Visitor(ada.session, ada.url, html=ada.html)
+    assert (await resubmit(ada)).url.path.startswith("/orders/")
+    stages = [Stage.NEW_CART] * 2 + [Stage.CART] * 2 + [Stage.ORDER] * 2 + [Stage.CONFIRMATION]
+    assert entered == [(stage, arrived_s) for stage in stages]
+    assert (await resubmit(replay)).url == ada.url, "the same order"
+    with overloaded(pages):
+        assert (await ada.open("/?q=cup")).status == 503
+    staff = await pages.staff()
+    with overloaded(pages):
+        assert "queue" in (await staff.open("/staff")).text("#queue")
+
+
+async def test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_priority(
+    pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
+) -> None:
+    with overloaded(pages):
+        ada = await (await pages.guest(**ADA)).open("/cart")
+    assert ada.headers is not None
+    assert ada.headers["Refresh"] == "1; url=/cart"
+    ticket, arrived_s = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
+    forged = ticket.replace("queue=1", "queue=0")
+    for sent, address, later_s in ((ticket, "1", 1), (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 700)):
+        clock.now_s = arrived_s + later_s
+        await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
+    assert [since_s - arrived_s for _, since_s in entered] == [0, 0, 1, 1, 700]
+
+
+async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages: Pages, clock: SimpleNamespace) -> None:
+    ada = await (await pages.guest()).open("/sign-in")
+    with overloaded(pages):
+        await ada.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD}, 503)
+        assert (PASSWORD in ada.html, ada.page.select("form")) == (False, [])
+        form, url = {"do": "add", "sku": "cup", "quantity": "1"}, ada.url.with_path("/products/cup")
+        for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}, {}):
+            await ada.request("POST", url, data=form, headers=headers)
+            assert (ada.status, ada.page.select("form[data-retry]")) == (403, [])
+        await ada.request("POST", url, data=form | {"form_token": "old"}, headers={"Sec-Fetch-Site": "same-origin"})
+        assert (ada.status, ada.page.select("form")) == (503, [])
+
+
+async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    purchases, free = pages.server.app[GATE]._pools[Stage.ORDER], []
+    _, slow = await asyncio.open_connection(pages.server.host, pages.server.port)
+    slow.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
+    release = paying.release_slot
+    monkeypatch.setattr(paying, "release_slot", lambda request: release(request) or free.append(purchases.free))
+    ada = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    slow.close()
+    await slow.wait_closed()
+    assert free == [waiting_room.SLOTS]
+
+
+async def test_the_rate_limit_counts_only_uncached_work(
+    pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise its cookies would need https
+    await pages.serve(limit=Limit("pages", 6, clock_s=lambda: 0.0), has_cache=True)
+    ada = await (await pages.guest(**ADA)).open("/products/cup")
+    with overloaded(pages):
+        for _ in range(7):
+            await Visitor(ada.session, ada.url, html=ada.html).submit("add", status=503)
+            clock.now_s += 1
+    await (await ada.submit("add")).open("/checkout")
+    await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    colleague = await (await pages.guest(**ADA)).open("/?q=cup")
+    assert colleague.status == 200
+    free = [(await Visitor(colleague.session, ada.url).open(path)).status for path in ("/?q=cup", "/robots.txt")]
+    assert [*free, (await ada.open()).status, (await colleague.open("/?q=pot")).status] == [200, 200, 200, 429]
+    assert "your network" in colleague.text()
+    assert (await (await pages.guest(**{"X-Forwarded-For": "192.0.2.2"})).open("/?q=pot")).status == 200

@@ -1,0 +1,145 @@
+"""The order in which a busy process admits requests."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+from prometheus_client import CollectorRegistry
+
+from services.orders.api.admission import OrderAdmission
+from services.shared.http import admission
+from services.shared.http.admission import GATE, Gate, Overloaded, Stage
+from services.shared.http.client_addresses import PROXIES, Proxies, from_pages, limited_client
+from services.shared.http.in_flight import STATE, State, release_slot
+from services.shared.http.responses import NOTES, Notes
+from tests.support.patience import PATIENCE_S
+
+SLOTS = 4
+
+
+class Process:
+    def __init__(self) -> None:
+        self.app = web.Application()
+        self.app[STATE], self.app[PROXIES] = State(), Proxies(["127.0.0.1"])
+        self.gate = self.app[GATE] = Gate(SLOTS, CollectorRegistry())
+        self.served: list[Any] = []
+
+    def request(self, forwarded: str = "192.0.2.1", path: str = "/", **headers: str) -> web.Request:
+        headers = {"X-Forwarded-For": forwarded, **headers} if forwarded else headers
+        request = make_mocked_request("POST", path, headers=headers, app=self.app).clone(remote="127.0.0.1")
+        request.transport.is_closing.return_value = False  # type: ignore[union-attr]
+        request[NOTES] = Notes("id")
+        return request
+
+    async def fill(self, stage: Stage = Stage.CART, count: int = SLOTS) -> web.Request:
+        """Take all slots of a pool. Return the last of these requests."""
+        for _ in range(count):
+            await self.gate.enter(request := self.request(), stage, 0)
+        return request
+
+    async def arrive(self, name: Any, stage: Stage, arrived_s: float = 0, address: str = "192.0.2.1") -> Any:
+        """Return the task of a request that has begun to wait."""
+
+        async def serve() -> None:
+            await self.gate.enter(request := self.request(address), stage, arrived_s)
+            self.served.append(name)
+            release_slot(request)
+
+        task = asyncio.create_task(serve())
+        await asyncio.sleep(0)
+        return task
+
+
+@pytest.fixture
+async def process(monkeypatch: pytest.MonkeyPatch) -> Process:
+    monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
+    return Process()
+
+
+async def test_the_furthest_customer_goes_first_and_then_the_oldest(process: Process) -> None:
+    last = await process.fill()
+    arrivals = [(Stage.NEW_CART, 2), (Stage.NEW_CART, 1), (Stage.CART, 3), (Stage.ORDER, 4), (Stage.CONFIRMATION, 5)]
+    tasks = [await process.arrive(one, *one) for one in arrivals]
+    assert (process.served, process.app[STATE].in_flight) == ([], -len(tasks))
+    release_slot(last)
+    await asyncio.gather(*tasks)
+    assert process.served == sorted(arrivals)
+
+
+async def test_a_flood_from_one_address_comes_after_everybody_else(process: Process) -> None:
+    last = await process.fill()
+    tasks = [await process.arrive("flood", Stage.CONFIRMATION) for _ in range(60)]
+    tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
+    release_slot(last)
+    await asyncio.gather(*tasks)
+    assert 30 <= process.served.index("buyer") < 60
+
+
+async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other(process: Process) -> None:
+    await process.fill(Stage.SEARCH, 1)
+    crawler = await process.arrive("crawler", Stage.SEARCH)
+    await process.fill(Stage.ACCOUNT, 1)
+    await process.fill()
+    assert not crawler.done()
+    crawler.cancel()
+    await asyncio.wait([crawler])
+
+
+async def test_a_full_queue_refuses_the_last_one_for_as_long_as_it_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "_WAITING_MAX", 2)
+    process, now_s = Process(), time.time()
+    last = await process.fill()
+    young, *others = [await process.arrive(age_s, Stage.NEW_CART, now_s - age_s) for age_s in (1, 8, 5)]
+    with pytest.raises(Overloaded) as refused:
+        await young
+    assert (refused.value.retry_s, process.gate.backlog_s >= 8) == (7, True)
+    release_slot(last)
+    await asyncio.gather(*others)
+    assert process.served == [8, 5]
+
+
+async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:
+    last = await process.fill()
+    before, after = [await process.arrive(name, Stage.ORDER) for name in ("before", "after")]
+    (gone := process.request()).transport.is_closing.return_value = True  # type: ignore[union-attr]
+    leaving = asyncio.create_task(process.gate.enter(gone, Stage.CONFIRMATION, 0))
+    await asyncio.sleep(0)
+    before.cancel()
+    release_slot(last)
+    with pytest.raises(Overloaded):
+        await leaving
+    release_slot(gone)
+    await after
+    await process.fill(count=1)
+    assert process.served == ["after"]
+
+
+async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
+    process: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api, now_s = OrderAdmission(), time.time()
+
+    async def order(key: str, after_s: float, forwarded: str = "192.0.2.1") -> None:
+        monkeypatch.setattr(time, "time", lambda: now_s + after_s)
+        await api.enter(process.request(from_pages("192.0.2.9", 8)), Stage.NEW_CART)
+        await api.enter(process.request(forwarded, "/v1/guest-orders", **{"Idempotency-Key": key}), Stage.ORDER)
+
+    with pytest.raises(Overloaded, match="in 8 s"):
+        await order("first", 0)
+    with pytest.raises(Overloaded, match="in 8 s"):  # the proxy has appended the real address
+        await order("forged", 0, from_pages("192.0.2.9", 0) + ", 192.0.2.1")
+    await order("visitor", 0, from_pages("192.0.2.9", 0))
+    await order("first", 8)
+    with pytest.raises(Overloaded):
+        await order("second", 8)
+
+
+async def test_the_rate_limit_counts_each_request_once_and_spares_this_machine(process: Process) -> None:
+    clients = [limited_client(process.request(one)) for one in ("192.0.2.1", "127.0.0.1", from_pages("::1", 0), "")]
+    assert clients == ["192.0.2.1", "127.0.0.1", None, None]
+    assert limited_client(process.request(), 7) == 7
