@@ -12,7 +12,7 @@ import hashlib
 import mimetypes
 import os
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import ModuleType
@@ -121,11 +121,11 @@ def html_response(request: web.Request, body: bytes, status: int = 200) -> web.R
     return response
 
 
-def waiting_response(visit: Visit, status: int, retry_s: int, *, resubmits: bool) -> web.Response:
-    """Return the waiting page. After `retry_s` seconds it sends the visitor's form again, or else loads its address."""
-    response = View("waiting.html", status=status, retry_s=retry_s, resubmits=resubmits).response(visit, status)
+def waiting_response(visit: Visit, status: int, retry_s: int, form: Mapping[str, str]) -> web.Response:
+    """Return the waiting page. After `retry_s` seconds it sends `form`, or if that is empty, loads its address."""
+    response = View("waiting.html", status=status, retry_s=retry_s, form=form).response(visit, status)
     response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
-    if not resubmits:
+    if not form:
         response.headers["Refresh"] = f"{retry_s}; url={visit.link()}"
     return response
 

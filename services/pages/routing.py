@@ -53,7 +53,7 @@ from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, 
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
-from services.pages.waiting_room import MustWait, WaitingRoom
+from services.pages.waiting_room import WAITED, MustWait, WaitingRoom
 from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
 from services.shared.http.in_flight import read_body
@@ -186,6 +186,10 @@ class Router:
             stage = _stage_of(page, visit)
             if visit.token_expires_soon or not _uses_cache(page, visit):
                 await self._room.enter(request, stage, request[NOTES].caller_id)
+            if "held" in visit.form and (held := held_form(visit)) is not None:
+                visit.form, visit.refusal = held, Refusal("held_form", 200)
+            elif visit.form.pop(WAITED, ""):
+                visit.refusal = Refusal("waited_form", 200)
             if visit.token_expires_soon and await visit.renew(is_optional=True):
                 # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
                 # and not with a page that may be slow. Then it sends the same request again.
@@ -256,8 +260,6 @@ class Router:
                 raise Refusal("foreign_form", 403)
             why_no_cookie = "needs_https" if visit.is_plain_http else "no_cookie"
             visit.refusal = Refusal("stale_form" if sent_cookies(request) else why_no_cookie, 403)
-        if "held" in visit.form and (held := held_form(visit)) is not None:
-            visit.form, visit.refusal = held, Refusal("held_form", 200)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
         """Read a form with files. If they have more than `bytes_max` together, drop them, and still read the other
@@ -309,12 +311,14 @@ def _uses_cache(page: Page, visit: Visit) -> bool:
 
 
 def _stage_of(page: Page, visit: Visit) -> Stage | None:
-    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a cart, so
-    nobody advances by sending the order form first."""
+    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a cart or
+    an order, so nobody advances by asking for a later page first."""
     if visit.is_staff:
         return None
     is_form = visit.request.method == "POST"
     if page.stage is Stage.CONFIRMATION:
+        if visit.user is None and not visit.order_token(visit.part("id")):
+            return Stage.PAGE
         return Stage.ORDER if is_form else page.stage
     if page.stage is Stage.PAGE and page.who is Who.SIGNED_IN:
         return Stage.ACCOUNT

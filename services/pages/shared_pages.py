@@ -14,11 +14,13 @@ from aiohttp import web
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from services.pages.rendering import SharedHtml, View, html_response
+from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.localization import negotiate
 from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
 from services.pages.waiting_room import WaitingRoom
 from services.shared.http.admission import Stage
+from services.shared.http.in_flight import release_slot
 from services.shared.http.responses import NOTES
 
 T = TypeVar("T")
@@ -77,7 +79,13 @@ class SharedPages:
             is_public = "public" in made.headers.get("Cache-Control", "")
             return Entry(file, len(file.body), Region.CANONICAL if is_public else None)
 
-        file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)
+        try:
+            file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)
+        except Refusal as refusal:
+            if refusal.status == 404:  # real files are exempt from the rate limit, but invented ones are not
+                release_slot(request)
+                await self._room.enter(request, None)
+            raise
         return web.Response(body=file.body, headers=file.headers)
 
     async def _html(self, show: Show, names: Sequence[str], request: web.Request, language: str) -> SharedHtml:

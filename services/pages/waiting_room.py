@@ -30,6 +30,7 @@ from services.shared.private_files import newest
 from services.shared.problems import Problem
 
 SLOTS: Final = 32  # these keep a process busy while the store is 15 ms away, and are done within a second
+WAITED: Final = "waited"  # the field that marks a form which has lost its password in the queue
 _TICKET_S: Final = 600  # after its attempt was due. That leaves time to type an address
 _TICKET: Final = re.compile(r"(?:^|; ?)queue=(([0-9]{13})\.([0-9]{13})\.([0-9]))\.([0-9a-f]{24})")
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
@@ -59,8 +60,8 @@ class WaitingRoom:
         self._delayed = asyncio.Semaphore(min(_DELAYED_MAX, connections_max() // 4))
 
     async def enter(self, request: web.Request, stage: Stage | None, user_id: int | None = None) -> None:
-        """Wait until a request may cause work, unless it has a slot already. Staff have no `stage`: only the rate limit
-        applies to them. Raises `MustWait`."""
+        """Wait until a request may cause work, unless it has a slot already. Without a `stage`, only the rate limit
+        applies. Raises `MustWait`."""
         if request[NOTES].release_slot is not None:
             return
         is_counted = stage is None or stage.is_rate_limited
@@ -85,14 +86,18 @@ class WaitingRoom:
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None) from None
 
     def keep_position(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Give a ticket to a visitor who has begun a cart, so that the arrival also counts at the checkout."""
-        self._set(request, response, _Ticket(self._ticket(request).arrived_s, time.time(), Stage.NEW_CART))
+        """Give a ticket to a visitor who has begun a cart, so that the arrival also counts at the checkout. A valid one
+        is not renewed: otherwise a bot could age its ticket before a sale."""
+        if not (ticket := self._ticket(request)).due_s:
+            self._set(request, response, ticket._replace(due_s=ticket.arrived_s))
 
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
-        """Return the waiting page. It resubmits only a form that has passed the check against cross-site requests, and
-        has no password."""
-        resubmits = bool(visit.form) and visit.refusal is None and not visit.has_secret
-        response = waiting_response(visit, wait.status, wait.retry_s, resubmits=resubmits)
+        """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
+        with a password is resubmitted without it, and marked so that it is only shown again."""
+        form = {name: value for name, value in visit.form.items() if not visit.is_secret(name)}
+        response = waiting_response(
+            visit, wait.status, wait.retry_s, {WAITED: "1", **form} if visit.has_secret else form
+        )
         if wait.ticket is not None:
             self._set(visit.request, response, wait.ticket)
         return response

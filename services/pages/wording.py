@@ -232,6 +232,7 @@ REFUSALS: Final = {
         "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
     ),
     "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
+    "waited_form": N_("It is your turn now. Enter your password, and send the form again."),
     "stale_form": N_(
         "Nothing was done, because you have signed in or out meanwhile. Check the form, and send it again."
     ),

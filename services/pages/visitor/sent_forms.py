@@ -20,6 +20,7 @@ from aiohttp import web
 
 from services.pages.visitor.cookie import Memory
 from services.pages.visitor.visit import Visit
+from services.shared.http.in_flight import release_slot
 
 _KEPT_S: Final = 5.0  # longer than a double click, and shorter than the time for which an old refresh token is good
 _FORMS_MAX: Final = 10_000  # some 15 MB. With more, a form is done without this protection
@@ -42,9 +43,11 @@ class SentForms:
         """Return the response to the visitor's form. `respond` is called unless the same form has just succeeded."""
         name, loop = _name_of(visit), asyncio.get_running_loop()
         earlier = self._forms.get(name)
-        if earlier is not None and (done := await asyncio.shield(earlier)) is not None:
-            visit.memory = done.memory
-            return web.Response(status=303, headers={"Location": done.location})
+        if earlier is not None:
+            release_slot(visit.request)  # the first copy may be waiting for the payment provider
+            if (done := await asyncio.shield(earlier)) is not None:
+                visit.memory = done.memory
+                return web.Response(status=303, headers={"Location": done.location})
         places = 1 + len(visit.memory.guest_cart) // _LINES_AS_A_FORM
         # Large carts get only half of the places. Otherwise a few forms of one stranger would take all.
         if name in self._forms or self._places >= (_FORMS_MAX if places == 1 else _FORMS_MAX // 2):

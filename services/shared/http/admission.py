@@ -36,7 +36,7 @@ from services.shared.problems import Problem
 WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrives within 3 s
 _WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
 _RETRY_MAX_S: Final = 20  # with longer intervals, slots would stay empty when a crowd leaves
-_FAIR_REQUESTS: Final = 30, 10.0  # for one address and stage, in seconds. That is a busy office
+_FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
 BACKLOG_KNOWN_S: Final = 3.0  # without a refusal for this long, the queue is over
 _LOG_EVERY_S: Final = 60.0
 
@@ -83,6 +83,7 @@ class _Pool:
     def __init__(self, slots: int) -> None:
         self.free = slots
         self.waiters: list[_Waiter] = []  # sorted, the next one first
+        self._refused_s = self._overloaded_s = 0.0
 
     def release(self) -> None:
         while self.waiters:
@@ -98,10 +99,14 @@ class _Pool:
         if not waiter.admitted.done():
             waiter.admitted.set_result(False)
 
-    def oldest_s(self, waiter: _Waiter) -> float:
-        """Return the earliest arrival among a waiter and those who wait at its stage."""
-        at = bisect_left(self.waiters, (False, waiter.stage))
-        return min(one.arrived_s for one in (waiter, *self.waiters[at : at + 1]) if one.stage is waiter.stage)
+    def front_s(self, refused: _Waiter, now_s: float) -> float:
+        """Note a refusal, and return when the first waiter at its stage arrived. That is never before the overload
+        began, so an old ticket cannot make the queue look longer than it is."""
+        if now_s - self._refused_s > _RETRY_MAX_S + WAIT_S:
+            self._overloaded_s = now_s - WAIT_S
+        self._refused_s, at = now_s, bisect_left(self.waiters, (False, refused.stage))
+        first_s = min(one.arrived_s for one in (refused, *self.waiters[at : at + 1]) if one.stage is refused.stage)
+        return max(first_s, self._overloaded_s)
 
 
 class Gate:
@@ -133,7 +138,9 @@ class Gate:
             pool.free -= 1
             notes.release_slot = pool.release
             return
-        loop, client = asyncio.get_running_loop(), (counted_client(request), stage)
+        # A confirmation counts for its user or its guest's order: neighbours at one address must not delay it.
+        who = (notes.caller_id or request.path) if stage is Stage.CONFIRMATION else counted_client(request)
+        loop, client = asyncio.get_running_loop(), (who, stage)
         is_greedy = bool(self._fair.wait_s(client))
         self._fair.add(client, not is_greedy)
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
@@ -148,21 +155,22 @@ class Gate:
             if is_admitted := not waiter.admitted.cancelled() and waiter.admitted.result():
                 notes.release_slot = pool.release
         if not is_admitted:
-            # Those ahead arrived over this many seconds. Under overload, serving them takes at least as long.
-            oldest_s = pool.oldest_s(waiter)
-            self._note_refusal(stage, oldest_s)
-            raise Overloaded(arrived_s - oldest_s)
+            raise self._refusal(waiter, pool)
         if has_left(request):  # nobody would see the response, which may confirm a payment
             raise Overloaded(0)
 
-    def _note_refusal(self, stage: Stage, oldest_s: float) -> None:
-        self._refusals.labels(stage.name.lower()).inc()
-        self.refused_s = time.time()
-        if stage is Stage.NEW_CART:
-            self._backlog_s, self._backlog_until_s = self.refused_s - oldest_s, time.monotonic() + BACKLOG_KNOWN_S
-        if self.refused_s - self._logged_s > _LOG_EVERY_S:
-            self._logged_s = self.refused_s
-            log.warning("the queue is active", stage=stage.name.lower())
+    def _refusal(self, waiter: _Waiter, pool: _Pool) -> Overloaded:
+        now_s, stage = time.time(), waiter.stage.name.lower()
+        front_s = pool.front_s(waiter, now_s)
+        self._refusals.labels(stage).inc()
+        self.refused_s = now_s
+        if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that only delays itself is no backlog
+            self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_KNOWN_S
+        if now_s - self._logged_s > _LOG_EVERY_S:
+            self._logged_s = now_s
+            log.warning("the queue is active", stage=stage)
+        # Those ahead arrived over this many seconds. Under overload, serving them takes at least as long.
+        return Overloaded(waiter.arrived_s - front_s)
 
 
 GATE: Final = web.AppKey("gate", Gate)

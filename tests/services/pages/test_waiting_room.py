@@ -7,17 +7,20 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from services.pages import waiting_room
-from services.pages.shop import paying
 from services.pages.visitor import cookie
+from services.pages.visitor.backend import Reply, Service
 from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Stage
+from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
 
 ADA = {"X-Forwarded-For": "192.0.2.1"}
@@ -107,34 +110,58 @@ async def test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_prio
         clock.now_s = arrived_s + later_s
         await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
     assert [since_s - arrived_s for _, since_s in entered] == [0, 0, 1, 1, 700]
+    clock.now_s, form = arrived_s + 1, {"do": "add", "sku": "cup", "quantity": "1"}
+    headers = {"Cookie": ticket, "Sec-Fetch-Site": "same-origin", **ADA}
+    async with ada.session.post(
+        ada.url.with_path("/products/cup"), data=form, headers=headers, allow_redirects=False
+    ) as added:
+        assert (added.status, "queue" in added.cookies) == (303, False), "it cannot be aged before a sale"
 
 
 async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages: Pages, clock: SimpleNamespace) -> None:
     ada = await (await pages.guest()).open("/sign-in")
     with overloaded(pages):
         await ada.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD}, 503)
-        assert (PASSWORD in ada.html, ada.page.select("form")) == (False, [])
+        assert PASSWORD not in ada.html
+    clock.now_s += 1
+    assert "your turn" in (await resubmit(ada)).text()
+    assert ada.fields("sign-in")["email"] == "ada@example.com"
+    with overloaded(pages):
         form, url = {"do": "add", "sku": "cup", "quantity": "1"}, ada.url.with_path("/products/cup")
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}, {}):
             await ada.request("POST", url, data=form, headers=headers)
             assert (ada.status, ada.page.select("form[data-retry]")) == (403, [])
         await ada.request("POST", url, data=form | {"form_token": "old"}, headers={"Sec-Fetch-Site": "same-origin"})
-        assert (ada.status, ada.page.select("form")) == (503, [])
+    clock.now_s += 1
+    assert "Nothing was done" in (await resubmit(ada)).text()
 
 
 async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    purchases, free = pages.server.app[GATE]._pools[Stage.ORDER], []
+    purchases = pages.server.app[GATE]._pools[Stage.ORDER]
     _, slow = await asyncio.open_connection(pages.server.host, pages.server.port)
     slow.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
-    release = paying.release_slot
-    monkeypatch.setattr(paying, "release_slot", lambda request: release(request) or free.append(purchases.free))
     ada = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
-    await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    send, waits, has_responded = Service.send, asyncio.Event(), asyncio.Event()
+
+    async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:
+        if "wait" in (options.get("parameters") or ()):
+            waits.set()
+            await has_responded.wait()
+        return await send(service, *arguments, **options)
+
+    monkeypatch.setattr(Service, "send", slow_provider)
+    typed = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
+    async with asyncio.TaskGroup() as clicks:
+        for _ in range(3):
+            clicks.create_task(Visitor(ada.session, ada.url, html=ada.html).submit("order", typed))
+        await until(lambda: waits.is_set() and pages.server.app[STATE].in_flight == 3)
+        free = purchases.free
+        has_responded.set()
     slow.close()
     await slow.wait_closed()
-    assert free == [waiting_room.SLOTS]
+    assert free == waiting_room.SLOTS
 
 
 async def test_the_rate_limit_counts_only_uncached_work(
@@ -154,4 +181,6 @@ async def test_the_rate_limit_counts_only_uncached_work(
     free = [(await Visitor(colleague.session, ada.url).open(path)).status for path in ("/?q=cup", "/robots.txt")]
     assert [*free, (await ada.open()).status, (await colleague.open("/?q=pot")).status] == [200, 200, 200, 429]
     assert "your network" in colleague.text()
+    for invented in ("/orders/1?token=x", "/pictures/abc/small"):
+        assert (await colleague.open(invented)).status == 429
     assert (await (await pages.guest(**{"X-Forwarded-For": "192.0.2.2"})).open("/?q=pot")).status == 200

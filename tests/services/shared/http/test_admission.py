@@ -46,7 +46,9 @@ class Process:
         """Return the task of a request that has begun to wait."""
 
         async def serve() -> None:
-            await self.gate.enter(request := self.request(address), stage, arrived_s)
+            await self.gate.enter(
+                request := self.request(address, f"/{name}" if isinstance(name, str) else "/"), stage, arrived_s
+            )
             self.served.append(name)
             release_slot(request)
 
@@ -74,10 +76,12 @@ async def test_the_furthest_customer_goes_first_and_then_the_oldest(process: Pro
 async def test_a_flood_from_one_address_comes_after_everybody_else(process: Process) -> None:
     last = await process.fill()
     tasks = [await process.arrive("flood", Stage.CONFIRMATION) for _ in range(60)]
+    tasks.append(await process.arrive("neighbour", Stage.CONFIRMATION))
     tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
     release_slot(last)
     await asyncio.gather(*tasks)
     assert 30 <= process.served.index("buyer") < 60
+    assert process.served.index("neighbour") == process.served.index("buyer") - 1
 
 
 async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other(process: Process) -> None:
@@ -92,15 +96,17 @@ async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other
 
 async def test_a_full_queue_refuses_the_last_one_for_as_long_as_it_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "_WAITING_MAX", 2)
-    process, now_s = Process(), time.time()
+    process, now_s = Process(), 10_000.0
     last = await process.fill()
-    young, *others = [await process.arrive(age_s, Stage.NEW_CART, now_s - age_s) for age_s in (1, 8, 5)]
-    with pytest.raises(Overloaded) as refused:
-        await young
-    assert (refused.value.retry_s, process.gate.backlog_s >= 8) == (7, True)
+    others = [await process.arrive(age_s, Stage.NEW_CART, now_s - age_s) for age_s in (5000, 5)]
+    for later_s in (0, 7):  # the old ticket does not lengthen the queue, but the time does
+        monkeypatch.setattr(time, "time", lambda later_s=later_s: now_s + later_s)
+        with pytest.raises(Overloaded) as refused:
+            await process.gate.enter(process.request(), Stage.NEW_CART, now_s + later_s)
+        assert refused.value.retry_s == process.gate.backlog_s == later_s + admission.WAIT_S
     release_slot(last)
     await asyncio.gather(*others)
-    assert process.served == [8, 5]
+    assert process.served == [5000, 5]
 
 
 async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:
