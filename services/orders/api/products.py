@@ -129,7 +129,8 @@ class ProductApi:
 
         A former handle also finds the product, unless another product has it now. The response has the present one.
         """
-        return await self._response(call, await self._catalogue.by_handle(handle), handle)
+        found = await self._catalogue.by_handle(handle, may_be_stale=_is_anonymous(call))
+        return await self._response(call, found, handle)
 
     @put(
         "/v1/catalogue/products/{id}",
@@ -187,13 +188,15 @@ class ProductApi:
         is_staff = is_from_staff(call)
         if stored is None or not (is_staff or _is_for_sale(stored.product)):
             raise no_product(name)
-        response = json_response(encode(await self._body(stored.product, is_staff=is_staff)))
+        body = await self._body(stored.product, is_staff=is_staff, may_be_stale=_is_anonymous(call))
+        response = json_response(encode(body))
         response.headers["ETag"] = etag(stored.revision)
         return response
 
-    async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
+    async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
         shown = [one for one in product.variants if one.is_active or is_staff]
-        tree, levels = await self._catalogue.categories.tree_with(on_hand_key(one.sku) for one in shown)
+        keys = (on_hand_key(one.sku) for one in shown)
+        tree, levels = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
         variants = tuple(
             body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)
@@ -214,7 +217,8 @@ class SearchApi:
         A product comes once, for all its variants. A page may have fewer products than `limit`, or none, though more
         follow: it reads the stock of a limited number of variants. Continue while there is a `next_cursor`.
         """
-        return json_response(encode(await self._search.page(query, is_staff=is_from_staff(call))))
+        page = await self._search.page(query, is_staff=is_from_staff(call), may_be_stale=_is_anonymous(call))
+        return json_response(encode(page))
 
     @get("/v1/catalogue/sitemap/{part}", {200: SitemapPart}, problems=("search_not_ready",))
     async def read_sitemap(self, call: Call, part: Id) -> web.Response:
@@ -354,6 +358,10 @@ async def _categories_of(catalogue: Catalogue, product: Product) -> tuple[Catego
 
 def _is_for_sale(product: Product) -> bool:
     return product.is_active and any(one.is_active for one in product.variants)
+
+
+def _is_anonymous(call: Call) -> bool:
+    return "Authorization" not in call.request.headers  # an API key may have no caller, but must see its own writes
 
 
 def is_from_staff(call: Call) -> bool:

@@ -56,7 +56,7 @@ from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, Staf
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_ranges, record_of, revision_of
+from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
 _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
@@ -92,8 +92,10 @@ class Catalogue:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
+        self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._cached: FIFOCache[str, StoredItem] = FIFOCache(_CACHED_MAX)
+        self._id_of_handle: FIFOCache[str, int] = FIFOCache(_CACHED_MAX)
         self._ids = Ids()
         self.categories = Categories(store)
 
@@ -104,11 +106,17 @@ class Catalogue:
         record = await self._store.get(product_key(product_id))
         return None if record is None else StoredProduct(decode_product(record.value), record.mod_revision)
 
-    async def by_handle(self, handle: str) -> StoredProduct | None:
+    async def by_handle(self, handle: str, *, may_be_stale: bool = False) -> StoredProduct | None:
         """Return the product that has this handle, or else the one that had it last, or None."""
-        present, former = await self._store.get_many([handle_key(handle), former_handle_key(handle)])
-        record = present or former
-        return None if record is None else await self.product(int(record.value))
+        guess = self._id_of_handle.get(handle, 0)  # usually right, which saves the second read
+        keys = [handle_key(handle), former_handle_key(handle), product_key(guess)]
+        present, former, guessed = await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        if (record := present or former) is None:
+            return None
+        product_id = self._id_of_handle[handle] = int(record.value)
+        if product_id != guess or guessed is None:
+            return await self.product(product_id)
+        return StoredProduct(decode_product(guessed.value), guessed.mod_revision)
 
     async def by_sku(self, sku: str) -> StoredProduct | None:
         """Return the product that has a variant with exactly this SKU, or None."""

@@ -19,7 +19,7 @@ from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, Staf
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, revision_of
+from services.shared.store.records import StaleReads, encode, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
 CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one response lists them
@@ -99,6 +99,7 @@ class Categories:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
+        self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._tree = Tree({}, 0)
         self._ids = Ids()
@@ -109,10 +110,12 @@ class Categories:
         """Return the tree as it is now."""
         return (await self.tree_with(()))[0]
 
-    async def tree_with(self, keys: Iterable[bytes]) -> tuple[Tree, list[kvstore.Record | None]]:
+    async def tree_with(
+        self, keys: Iterable[bytes], *, may_be_stale: bool = False
+    ) -> tuple[Tree, list[kvstore.Record | None]]:
         """Return the tree as it is now, and the records of other keys. One read of the store does for both."""
         known = self._tree.version
-        marker, *others = await self._store.get_many([VERSION_KEY, *keys])
+        marker, *others = await self._reads.get_many([VERSION_KEY, *keys], may_be_stale=may_be_stale)
         version = revision_of(marker)
         async with self._reading:
             if version > self._tree.version or version < known:  # only a restore makes it lower

@@ -6,6 +6,7 @@ the variant that its button puts into the cart, also without JavaScript.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -62,7 +63,9 @@ async def read_categories(visit: Visit) -> list[CategoryBody]:
 async def show_product(visit: Visit) -> View:
     """Show the product with this handle. If there is none, try it as a SKU: people type these from a label."""
     handle = visit.part("handle").encode(errors="replace").decode()  # an address may have bytes that are not UTF-8
-    product = await visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody)
+    product, countries = await asyncio.gather(
+        visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
+    )
     has_moved = product is not None and product.handle != handle
     wanted = visit.text("sku") or visit.parameter("sku")
     if product is None:
@@ -91,7 +94,7 @@ async def show_product(visit: Visit) -> View:
         description=_cleaned(product.description),
         summary=_summary(product.description),
         unpaid=unpaid if has_last_unit else None,
-        countries=await cart.read_countries(visit),
+        countries=countries,
     )
 
 

@@ -5,6 +5,7 @@ A record is JSON, with the version of its format in the field `v`.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from operator import attrgetter
@@ -20,6 +21,25 @@ B = TypeVar("B", bound=Struct)
 T = TypeVar("T")
 
 encode: Final = msgspec.json.Encoder().encode
+STALE_MAX_S: Final = 1.0  # adds little to the five seconds of a cached page, and saves a busy process most quorums
+
+
+class StaleReads:
+    """Reads without a quorum, with bounded staleness. A `local` read never returns an older state than its client has
+    seen, even from a replica that is cut off. So one linearizable read in each `STALE_MAX_S` is enough."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._local_until_s = 0.0
+
+    async def get_many(self, keys: Iterable[bytes], *, may_be_stale: bool) -> list[kvstore.Record | None]:
+        """Return the records. Use `may_be_stale` only to show them, never to decide anything. Raises `KvError`."""
+        began_s = time.monotonic()
+        if may_be_stale and began_s < self._local_until_s:
+            return await self._store.get_many(keys, level="local")
+        if found := await self._store.get_many(keys):  # without keys, the store is not asked
+            self._local_until_s = began_s + STALE_MAX_S
+        return found
 
 
 async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:

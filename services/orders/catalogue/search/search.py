@@ -4,7 +4,7 @@ Each process has an index of all products in its memory (`index.py`). It reads t
 their changes with a watch. So the store has no index records, and the search adds no cost to a sale.
 
 A list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search reads the
-revision of this key, and waits until the index has reached it.
+revision of this key, and waits until the index has reached it. For anonymous requests it may be a second old.
 
 Stock changes with each sale, so it is not in the index. A page reads the stock of its own products, and of at most
 `VARIANTS_READ_MAX` variants. If that is not enough, the page has fewer products, and its cursor continues after them.
@@ -48,7 +48,7 @@ from services.orders.records.products import (
 from services.shared.api.paging import PageQuery, after_cursor, cursor_of
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import Id
-from services.shared.store.records import body_of, revision_of
+from services.shared.store.records import StaleReads, body_of, revision_of
 
 log = structlog.get_logger()
 
@@ -97,6 +97,7 @@ class ProductSearch:
 
     def __init__(self, store: kvstore.Client, categories: Categories, language: str) -> None:
         self._store = store
+        self._reads = StaleReads(store)
         self._categories = categories
         self._analyser = Analyser(language)
         self._index = SearchIndex(self._analyser)
@@ -106,11 +107,11 @@ class ProductSearch:
         self._slice_ends_s = 0.0
         self._tree: Tree | None = None  # whose names the index has
 
-    async def page(self, query: ProductsQuery, *, is_staff: bool) -> ProductList:
+    async def page(self, query: ProductsQuery, *, is_staff: bool, may_be_stale: bool = False) -> ProductList:
         """Return a page of the products that meet the query. Customers get only active products. Raises `Problem`:
         `invalid_parameter` if the cursor is not valid, `search_not_ready`."""
         after = _place_of(query.starting_after)
-        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED])
+        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
         await self._reach(revision_of(changed))
         self._use(tree)
         index = self._index
@@ -121,7 +122,7 @@ class ProductSearch:
         ordered = index.in_order(found, query.sort, after)
         examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
         skus = [sku for _, entry in examined for sku in entry.counted_skus or ()]
-        levels = iter(await self._store.get_many(map(on_hand_key, skus)))
+        levels = iter(await self._reads.get_many(map(on_hand_key, skus), may_be_stale=may_be_stale))
         shown: list[ProductSummary] = []
         for place, entry in examined:
             available = None

@@ -1,0 +1,61 @@
+"""Anonymous reads of the catalogue need a quorum only once a second. All other reads always need one."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore.protocol.codec import ReadLevel
+from services.shared.store import records
+from tests.support.shop.shop import Shop
+
+
+async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 100.0)
+    monkeypatch.setattr(records, "time", clock)
+    async with Shop(store, with_users=False) as shop:
+        staff, customer, get = await shop.staff(), await shop.customer(), shop.orders.get
+        await shop.stock(staff, "cup", 5)
+        handle = (await (await get("/v1/products")).json())["data"][0]["handle"]
+        paths = ("/v1/products", f"/v1/catalogue/handles/{handle}")
+
+        async def statuses(headers: dict[str, str] | None = None) -> set[int]:
+            return {(await get(path, headers=headers)).status for path in paths}
+
+        assert await statuses() == await statuses(staff.headers) == await statuses(customer.headers) == {200}
+        read = shop.orders_store._read
+
+        async def without_quorum(request: Any, level: int, *more: Any) -> object:
+            if level == ReadLevel.LINEARIZABLE:
+                raise kvstore.Unavailable("there is no quorum", code="no_leader")
+            return await read(request, level, *more)
+
+        with monkeypatch.context() as partition:
+            partition.setattr(shop.orders_store, "_read", without_quorum)
+            assert await statuses() == {200}
+            assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
+            assert (await shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}]})).status == 503
+            assert (await get("/v1/products/cup/stock")).status == 503
+            clock.monotonic = lambda: 100.0 + records.STALE_MAX_S
+            assert await statuses() == {503}
+        assert await statuses() == {200}
+
+
+async def test_a_read_of_no_keys_does_not_extend_the_bound(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads, levels, get_many = records.StaleReads(store), list[str](), store.get_many
+    await reads.get_many([], may_be_stale=True)
+
+    async def noted(keys: list[bytes], level: Any = "linearizable") -> list[kvstore.Record | None]:
+        levels.append(level)
+        return await get_many(keys, level=level)
+
+    monkeypatch.setattr(store, "get_many", noted)
+    await reads.get_many([b"key"], may_be_stale=True)
+    assert levels == ["linearizable"]
