@@ -9,6 +9,7 @@ from typing import Final, TypedDict
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.invoices import Summary
 from services.contracts.prices import Quote, Taxed
 from services.contracts.states import (
     OrderState,
@@ -17,6 +18,7 @@ from services.contracts.states import (
     ReturnState,
     ShipmentState,
 )
+from services.shared.api.paging import Page
 from services.shared.store.ids import ID_MAX, Timestamp
 
 # The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
@@ -605,6 +607,18 @@ class EventBody(Struct, frozen=True):
     at: Timestamp
     data: EventDetails
     actor: int | None = None
+
+
+class OrderPageBody(OverviewBody, frozen=True):
+    """The overview of an order, with all else that its page shows. `contact` is null unless the order is the caller's.
+    `documents` are those that are issued, and `waiting_documents` more will follow in a moment. `pictures` has the hash
+    of each product's image, by SKU."""
+
+    contact: ContactBody | None
+    events: Page[EventBody]
+    documents: list[Summary]
+    waiting_documents: int
+    pictures: dict[str, str]
 
 
 class IntervalStatistics(Struct, frozen=True):

@@ -154,7 +154,7 @@ def create_app(
     api.add(StockApi(catalogue), tag="Stock")
     api.add(TransferApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
-    api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
+    api.add(CartApi(store, carts, catalogue, Quotes(pricing, settings.limits)), tag="Carts")
     audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
     order_search = OrderSearch(store, audit, index)
     reports = ErasureReports(store, settings.users_url, settings.users_secrets)

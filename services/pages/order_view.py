@@ -5,7 +5,6 @@ The order service says which actions the order allows. The page offers these, an
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
 
 import msgspec
@@ -14,11 +13,10 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import Summary
 from services.contracts.orders import (
     ActionBody,
-    ContactBody,
     EventBody,
     HoldReason,
     OrderAction,
-    OverviewBody,
+    OrderPageBody,
     PaymentBody,
     PaymentFlow,
     StaffOrderBody,
@@ -27,7 +25,6 @@ from services.contracts.orders import (
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.visitor.visit import Visit
 from services.pages.wording import EVENTS_FOR_STAFF, N_
-from services.shared.api.paging import Page
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 
@@ -35,16 +32,13 @@ _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 _BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "pending": "to_be_sent", "voided": "cancelled"}
 
 
-class OrderView(OverviewBody, frozen=True):
+class OrderView(OrderPageBody, frozen=True):
     """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
 
-    ship_to: PostalAddress | None
-    contact: ContactBody | None
-    attention_codes: tuple[str, ...]
-    is_email_blocked: bool
-    events: Page[EventBody]
     names: dict[str, str]
-    documents: list[Summary]
+    ship_to: PostalAddress | None
+    attention_codes: tuple[str, ...] = ()
+    is_email_blocked: bool = False
 
     def action(self, name: str, number: int | None = None) -> ActionBody | None:
         """Return an action if the visitor can take it now. `name` is an `OrderAction`. `number` chooses a part."""
@@ -116,32 +110,20 @@ def order_path(visit: Visit, rest: str = "") -> str:
 
 async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
-    get, path = visit.orders.get, order_path(visit)
-
-    async def details() -> tuple[ContactBody | None, tuple[str, ...], bool]:
-        if not with_details:
-            return await visit.orders.find(f"{path}/contact", ContactBody), (), False
-        found = await get(f"{path}/details", StaffOrderBody)
-        return found.contact, found.attention_codes, found.is_email_blocked
-
-    # The overview comes first. So the address that staff see is never older than the version in their forms.
-    overview = await get(f"{path}/overview", OverviewBody)
-    (contact, codes, is_email_blocked), events = await asyncio.gather(
-        details(),
-        get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
-    )
-    names = {line.sku: line.name for line in overview.order.lines}
-    documents = await get(f"{path}/documents", list[Summary]) if overview.has_documents else []
-    return OrderView(
-        **msgspec.structs.asdict(overview),
-        ship_to=contact.ship_to if contact is not None else None,
-        contact=contact,
-        attention_codes=codes,
-        is_email_blocked=is_email_blocked,
-        events=events,
-        names=names,
-        documents=documents,
-    )
+    get, path, after = visit.orders.get, order_path(visit), visit.parameter("starting_after")
+    page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_SHOWN, starting_after=after)
+    fields = msgspec.structs.asdict(page)
+    # The details come second. So the address that staff see is never older than the version in their forms.
+    if visit.is_staff:
+        details = await get(f"{path}/details", StaffOrderBody)
+        fields["contact"] = details.contact
+        if with_details:
+            fields |= {"attention_codes": details.attention_codes, "is_email_blocked": details.is_email_blocked}
+    # Listing the documents issues those that wait. A confirmation has no time for that, and links to its invoice.
+    if page.waiting_documents and (with_details or page.waiting_documents + len(page.documents) > 1):
+        fields["documents"] = await get(f"{path}/documents", list[Summary])
+    names = {line.sku: line.name for line in page.order.lines}
+    return OrderView(**fields, names=names, ship_to=fields["contact"] and fields["contact"].ship_to)
 
 
 def order_changes(visit: Visit) -> AsyncGenerator[None, None]:

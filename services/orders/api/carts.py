@@ -104,6 +104,11 @@ class CartApi:
         page = await self._carts.page(call.caller.user_id, query)
         return json_response(encode(page.showing(map(cart_item, page.data))))
 
+    @get("/v1/carts/newest", {200: CartBody}, access=Access.SIGNED_IN, problems=("not_found",))
+    async def read_newest_cart(self, call: Call, query: CartQuery) -> web.Response:
+        """Read your newest cart, which may be ordered already"""
+        return await self.read_cart(call, await self._carts.newest_id(call.caller.user_id), query)
+
     @get("/v1/carts/{id}", {200: CartBody}, access=Access.SIGNED_IN)
     async def read_cart(self, call: Call, id: Id, query: CartQuery) -> web.Response:
         """Read a cart

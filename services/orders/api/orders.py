@@ -3,6 +3,7 @@ codes."""
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Annotated, ClassVar, Final
 
@@ -25,6 +26,7 @@ from services.contracts.orders import (
     GuestOrderBody,
     LineItem,
     OrderBody,
+    OrderPageBody,
     OrderTotalBody,
     OverviewBody,
     ProofBody,
@@ -39,6 +41,7 @@ from services.orders.api.payments import WaitQuery
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import keep_buyer
+from services.orders.invoices.issuing import summaries_of
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, no_order
 from services.orders.payments.waiting_requests import PaymentResults
@@ -46,6 +49,7 @@ from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.providers.methods import PaymentMethods
+from services.orders.records.damage import readable
 from services.orders.records.invoices import Buyer
 from services.orders.records.orders import (
     Order,
@@ -62,12 +66,13 @@ from services.orders.records.orders import (
     part_key,
     proof_key,
 )
+from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore
 from services.orders.records.texts import open_texts
 from services.orders.rules import cancellation_rules, fulfilment_rules
 from services.orders.rules.actions import overview_of
 from services.orders.rules.bodies import contact_body, event_of, order_body, order_of, paid_body
-from services.orders.rules.draft import Draft
+from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.payment_rules import attend
 from services.orders.staff.notes import forget_notes
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
@@ -266,13 +271,41 @@ class OrderEndpoints:
         staff get all. Send `version` as `If-Match` with the command. Then it is refused if somebody has changed the
         order meanwhile.
         """
+        return json_response(encode(await self._overview(call, await self._orders.read_for(call.caller, id))))
+
+    @get("/v1/orders/{id}/page", {200: OrderPageBody}, access=Access.SIGNED_IN)
+    async def read_order_page(self, call: Call, id: Id, query: PageQuery) -> web.Response:
+        """Read all that the page of an order shows
+
+        This is the overview with the contact, documents and images, and with one page of the events.
+        """
         found = await self._orders.read_for(call.caller, id)
+        order = found.order
+        overview, events, summaries, records = await asyncio.gather(
+            self._overview(call, found),
+            self._events(call, order, query),
+            summaries_of(self._store, [id] if order.documents else []),
+            self._store.get_many(item_key(line.sku) for line in order.lines),
+        )
+        items = await readable(self._store, records, decode_item)
+        has_contact = found.address and order.user_id == call.caller.user_id  # a read by staff must be audited
+        issued = summaries.get(id, [])
+        body = OrderPageBody(
+            **asdict(overview),
+            contact=contact_body(id, await self._personal.decode(ShipTo, found.address)) if has_contact else None,
+            events=events,
+            documents=[one for one in issued if one.kind.is_for_customer or call.caller.is_staff],
+            waiting_documents=max(0, order.documents - len(issued)),
+            pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
+        )
+        return json_response(encode(body))
+
+    async def _overview(self, call: Call, found: FullOrder) -> OverviewBody:
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
         order, is_staff = found.order, call.caller.is_staff
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # a typical sale saves a read
-        overview = overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
-        return json_response(encode(overview))
+        return overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order_total(self, call: Call, id: Id) -> web.Response:
@@ -539,12 +572,16 @@ class OrderEndpoints:
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
         """List the events of an order, the newest first"""
         order, _ = await self._order(call, id)
+        return json_response(encode(await self._events(call, order, query)))
+
+    async def _events(self, call: Call, order: Order, query: PageQuery) -> Page[EventBody]:
         page = await self._page_of_events(order, query)
         # A stored event means that the order has changed since it was read. Its record may then imply more events.
         if order.is_first_paying and any(record.mod_revision for record in page.data):
-            page = await self._page_of_events((await self._order(call, id))[0], query)
-        events = [event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data]
-        return json_response(encode(page.showing(events)))
+            page = await self._page_of_events((await self._order(call, order.id))[0], query)
+        return page.showing(
+            event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
+        )
 
     @get(
         "/v1/orders/{id}/events/stream",

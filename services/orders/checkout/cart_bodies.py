@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-import kvstore
 from services.contracts.carts import (
     CartBody,
     CartItemBody,
@@ -50,22 +49,34 @@ class Quotes:
     """Prices carts, and goods that are in no cart. In all methods, an empty `country` is the shop's own, and `code` is
     that of a coupon or empty."""
 
-    def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
-        self._store = store
+    def __init__(self, pricing: Pricing, limits: Limits) -> None:
         self._pricing = pricing
         self._limits = limits
 
     async def of_cart(self, cart: Cart, country: str, code: str, shopper: Shopper) -> CartBody:
         """Return the cart with the prices and the stock of this moment."""
-        offers = await _offers(self._store, cart.lines)
+        offers = await self._offers(cart.lines)
         return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, country, code, shopper))
 
     async def of_goods(self, wanted: Sequence[CartLine], country: str, code: str, shopper: Shopper) -> QuoteBody:
         """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks
         like an unknown one."""
-        offers = {sku: offer for sku, offer in (await _offers(self._store, wanted)).items() if offer.product.is_active}
+        offers = {sku: offer for sku, offer in (await self._offers(wanted)).items() if offer.product.is_active}
         currency = next((offer.product.currency for offer in offers.values()), "")
         return await self._quote(wanted, offers, currency, country, code, shopper)
+
+    async def _offers(self, lines: Sequence[CartLine]) -> dict[str, _Offer]:
+        """Return those products of the lines that exist, by SKU and in their order. This also refreshes the tables."""
+        if not lines:
+            return {}
+        keys = [key_of(line.sku) for line in lines for key_of in (item_key, on_hand_key)]
+        _, found = await self._pricing.tables_with(keys)
+        offers = {}
+        for record, number in zip(found[::2], found[1::2], strict=True):
+            if record is not None:
+                item = decode_item(record.value)
+                offers[item.sku] = _Offer(item, (int(number.value) if number else 0) if item.is_counted else None)
+        return offers
 
     async def _quote(
         self,
@@ -96,7 +107,7 @@ class Quotes:
     ) -> tuple[Priced | None, QuoteProblem | None]:
         """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
         try:
-            terms = await self._pricing.terms(code, shopper)
+            terms = await self._pricing.terms(code, shopper, may_be_stale=not code)  # `_offers` has read the tables
             return terms.price(goods, country, now_ms(), has_account=bool(shopper.user_id)), None
         except Problem as refusal:
             problem = QuoteProblem(refusal.code)
@@ -110,20 +121,6 @@ def cart_body(cart: Cart, figures: QuoteBody = _EMPTY) -> CartBody:
     """Return the cart as its owner sees it. `figures` has its lines with their prices."""
     can_be_ordered = figures.can_be_ordered and cart.state is CartState.ACTIVE
     return body_of(CartBody, cart, **asdict(figures) | {"can_be_ordered": can_be_ordered})
-
-
-async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str, _Offer]:
-    """Return those products of the lines that exist, by SKU and in their order."""
-    if not lines:
-        return {}
-    kinds = (item_key, on_hand_key)
-    found = await store.get_many([key_of(line.sku) for line in lines for key_of in kinds])
-    offers = {}
-    for record, number in zip(found[::2], found[1::2], strict=True):
-        if record is not None:
-            item = decode_item(record.value)
-            offers[item.sku] = _Offer(item, (int(number.value) if number else 0) if item.is_counted else None)
-    return offers
 
 
 def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:

@@ -188,6 +188,11 @@ class Carts:
         orders = await self._store.get_many([order_key(cart.order_id) for cart in carts])
         return page.showing(map(_as_of, carts, orders))
 
+    async def newest_id(self, user_id: int) -> int:
+        """Return the id of the cart that the user has created last, or 0, which no cart has."""
+        listed = (await self._store.range(prefix=carts_of(user_id), limit=1)).records
+        return ID_MAX - int(listed[0].key.rpartition(b"/")[2]) if listed else 0
+
     async def put_lines(
         self,
         user_id: int,

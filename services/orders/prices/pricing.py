@@ -7,7 +7,7 @@ not exist is never cached. So a new coupon works at once, and need not empty the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Final, NamedTuple
 
 from cachetools import FIFOCache
@@ -88,9 +88,17 @@ class Pricing:
     async def read(self, code: str = "", user_id: int = 0) -> Terms:
         """Return the terms as they are now, with the uses of the coupon. `code` is in capitals. It is one read of the
         store, and another one if the tables or a coupon have changed."""
-        keys = [VERSION_KEY]
-        if code:
-            keys += [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)]
+        keys = [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)] if code else []
+        tables, found = await self.tables_with(keys)
+        if not found or found[0] is None:
+            return Terms(tables, code)
+        offer = Offer.of(decode_coupon(found[0].value))
+        self._offers[code] = Terms(tables, code, offer)
+        return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
+
+    async def tables_with(self, others: Sequence[bytes]) -> tuple[Tables, list[kvstore.Record | None]]:
+        """Return the tables as they are now, and the records of other keys from the same read."""
+        keys = [VERSION_KEY, *others]
         version, *found = await self._store.get_many(keys)
         if revision_of(version) != self._plain.tables.version:
             stored, invoicing, version, *found = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
@@ -99,12 +107,7 @@ class Pricing:
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
                 self._plain = Terms(Tables(given, revision_of(version), is_invoicing=is_invoicing))
                 self._offers = FIFOCache(_CACHED_MAX)
-        tables = self._plain.tables
-        if not found or found[0] is None:
-            return Terms(tables, code)
-        offer = Offer.of(decode_coupon(found[0].value))
-        self._offers[code] = Terms(tables, code, offer)
-        return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
+        return self._plain.tables, found
 
     def _count(self, shopper: Shopper, *, is_wrong: bool) -> None:
         """Count a wrong code. Raises `Problem` `coupon_throttled` if there were too many."""

@@ -7,7 +7,7 @@ import re
 from typing import Final
 
 from services.contracts.addresses import COUNTRIES
-from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
+from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import ONE_CODE, CountriesBody
@@ -19,7 +19,6 @@ from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, REFUSALS
-from services.shared.api import paging
 from services.shared.http.admission import Stage
 
 _CODE: Final = re.compile(ONE_CODE)
@@ -115,14 +114,19 @@ async def show_cart(visit: Visit) -> View:
 
 async def add(visit: Visit) -> str:
     """Add units of the variant that the page showed to the cart."""
-    product = await read_sku(visit, visit.text("sku"))
-    cart, quote = await users_cart(visit), await _guests_cart(visit)
-    if quote is not None and quote.currency not in (None, product.currency):
-        raise Refusal("mixed_currencies")
-    more = visit.number("quantity")
+    sku, more = visit.text("sku"), visit.number("quantity")
+    sku_path(sku)  # refuses a text that cannot be a SKU
     if more < 1:
         raise wrong_field("quantity", "invalid_value")
-    await _set_lines(visit, cart, {product.sku: _held(cart or quote).get(product.sku, 0) + more})
+    cart = await users_cart(visit)
+    held = _held(cart) if visit.user is not None else visit.memory.guest_cart
+    if visit.user is None:  # the order service checks the cart of a user when it changes it
+        lines = _as_lines(held | {sku: 1})[-LINES_MAX:]  # `_set_lines` refuses a longer cart
+        quote = (await visit.orders.send("POST", "/v1/quote", {"lines": lines})).decoded(QuoteBody)
+        problem = next(line.problem for line in quote.lines if line.sku == sku)
+        if problem in (LineProblem.PRODUCT_UNAVAILABLE, LineProblem.MIXED_CURRENCIES):
+            raise Refusal(str(problem))
+    await _set_lines(visit, cart, {sku: held.get(sku, 0) + more})
     visit.say(N_("The product is in your cart."))
     return "/cart" if visit.has_cookie else "/cart?first=1"
 
@@ -184,10 +188,8 @@ async def _set_lines(
 async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
     """Return the user's newest cart, unless it is ordered. Older ones do not count: if an order is cancelled, its cart
     becomes active again, and nobody expects these goods in the next order. So the checkout begins a new cart."""
-    newest = (await visit.orders.get("/v1/carts", paging.Page[CartItemBody], limit=1)).data
-    if not newest or newest[0].state is not CartState.ACTIVE:
-        return None
-    return await visit.orders.find(f"/v1/carts/{newest[0].id}", CartBody, **terms)
+    cart = await visit.orders.find("/v1/carts/newest", CartBody, **terms)
+    return cart if cart is not None and cart.state is CartState.ACTIVE else None
 
 
 async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:

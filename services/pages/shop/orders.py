@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
-from services.contracts.catalogue.products import SkuBody
 from services.contracts.invoices import Invoicing
 from services.contracts.states import OrderState
 from services.pages.order_view import (
@@ -19,7 +17,7 @@ from services.pages.order_view import (
 )
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.shop.cart import refill, sku_path
+from services.pages.shop.cart import refill
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_image, ways_to_pay
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
@@ -27,31 +25,21 @@ from services.pages.wording import N_
 from services.shared.http.admission import Stage
 
 ID: Final = "{id:[0-9]+}"
-_IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have no image
 
 
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit)
     if view.order.id == visit.memory.last_order and view.order.state is not OrderState.PENDING_PAYMENT:
         visit.memory.last_order = 0
-    paths = (sku_path(line.sku) for line in view.order.lines[:_IMAGES_MAX])
-    found = await asyncio.gather(*(visit.orders.find(path, SkuBody) for path in paths))
-    images = {sold.sku: sold.picture for sold in found if sold is not None}
-    may_erase = view.is_of_guest and view.documents
+    has_ended = view.order.state in (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
+    may_erase = view.is_of_guest and view.has_documents and has_ended
     invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
     ways = (
         await ways_to_pay(visit, view.order.total, view.order.currency, as_guest=view.is_of_guest)
         if view.action("pay")
         else []
     )
-    return View(
-        "shop/order.html",
-        view=view,
-        invoicing=invoicing,
-        images=images,
-        ways=ways,
-        qr_image=qr_image(view.payment),
-    )
+    return View("shop/order.html", view=view, invoicing=invoicing, ways=ways, qr_image=qr_image(view.payment))
 
 
 async def erase_contact(visit: Visit) -> None:

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from demo.seed.load import load_prices
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX
 from services.orders.checkout.carts import (
@@ -446,3 +447,15 @@ async def test_many_lines_change_together_or_not_at_all_unless_refused_ones_are_
     assert (cart["version"], [(line["sku"], line["quantity"]) for line in cart["lines"]]) == (2, [("cup", 2)])
     cart = await (await change({"vase": 1, "cup": 0, "pot": 0})).json()
     assert (cart["currency"], [line["sku"] for line in cart["lines"]]) == ("JPY", ["vase"])
+
+
+async def test_the_newest_cart_is_the_callers_own_with_the_present_prices(shop: Shop) -> None:
+    staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
+    await shop.stock(staff, "cup", 5)
+    await begin(shop, ada)
+    newest = await fill(shop, ada, await begin(shop, ada), cup=2)
+    assert await read(shop, ada, "/v1/carts/newest") == newest
+    for other in (bob, staff):
+        await problem(await shop.orders.get("/v1/carts/newest", headers=other.headers), 404, "not_found")
+    await load_prices(shop.store)  # as another process would
+    assert (await read(shop, ada, "/v1/carts/newest"))["total"] == newest["total"] + 490

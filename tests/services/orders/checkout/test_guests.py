@@ -60,7 +60,7 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
     assert ada.id == neighbour.id
     await paid.did(ada, f"{path}/payments", {"token": "tok_ok"})
     assert (await paid.get(f"{path}/payments/1?wait=15", ada))["state"] == "captured"
-    for tail in ("", "/contact", "/payments/1", "/overview"):
+    for tail in ("", "/contact", "/payments/1", "/overview", "/page"):
         await problem(await get(other + tail, headers=ada.headers), 404, "not_found")
     await problem(await paid.say(ada, f"{other}/cancel", {"reason": "not mine"}), 404, "not_found")
     for closed in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
@@ -84,6 +84,8 @@ async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased
     ada, path = await guest(paid, bill_to=OFFICE)
     await paid.did(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
     found = await paid.get(f"{path}/contact", ada)
+    assert (await paid.get(f"{path}/page", ada))["contact"] == found
+    assert (await paid.get(f"{path}/page", paid.staff))["contact"] is None  # this read is not in the audit log
     assert (found["email"], found["language"]) == ("ada@example.com", "zh")
     assert (found["ship_to"]["city"], found["bill_to"]["name"]) == ("Village", "Engines Ltd")
     stored = b"".join([record.key + record.value async for record in store.scan(prefix=b"orders/")])

@@ -147,6 +147,7 @@ async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> N
     assert not staff.page.select("main i")
     assert (await staff.open(editor)).text("#on-hand") == "8"
 
+    await customer.waits_for("Invoice 000001", "#documents")
     invoice = str(customer.page.select("#documents a")[0]["href"])
     assert sku in (await customer.open(invoice)).text()
     assert sku in ElementTree.fromstring((await customer.open(f"{invoice}/xml")).html).itertext()

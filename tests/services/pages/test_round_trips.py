@@ -1,0 +1,69 @@
+"""The sequential round trips to the store that a purchase needs. With `-s`, the test prints them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+
+import pytest
+
+from demo.seed.load import load_prices
+from services.orders.records.invoices import SUMMARIES
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+from tests.support.shop.programs import as_program
+from tests.support.shop.round_trips import round_trips
+
+# "add" includes the cart that follows. "order" includes the worker's payment and the confirmation. It needs one round
+# trip less if the invoice is not issued yet.
+BOUNDS = {
+    "guest": {"product": 3, "add": 2, "checkout": 2, "order": 7},
+    "customer": {"product": 3, "add": 9, "checkout": 5, "order": 7},
+}
+
+
+@pytest.mark.idle_clock
+@pytest.mark.parametrize("buyer", BOUNDS)
+async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str) -> None:
+    paid = pages.paid
+    await paid.stop_workers()
+    paid.start_patient_worker()
+    await load_prices(pages.store)
+    kitchen = await paid.did(paid.staff, "/v1/categories", {"name": "Kitchen"})
+    mugs = await paid.did(paid.staff, "/v1/categories", {"name": "Mugs", "parent_id": kitchen["id"]})
+    variants = [{"sku": "mug", "price": 900}]
+    mug = {"name": "Blue mug", "currency": "EUR", "category_ids": [mugs["id"]], "variants": variants}
+    await paid.did(paid.staff, "/v1/catalogue/products", mug)
+    await paid.did(paid.staff, "/v1/products/mug/stock", {"delta": 10, "reason": "received"})
+    visitor = await (pages.guest() if buyer == "guest" else pages.customer())
+    form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
+    clients = [as_program(pages.store, name) for name in ("users", "orders", "worker")]
+    fewest: dict[str, int] = {}
+
+    async def count(step: str, work: Awaitable[object]) -> None:
+        async with round_trips(clients) as trips:
+            await work
+        fewest[step] = min(len(trips), fewest.get(step, len(trips)))
+
+    for _ in range(3):  # the first purchase fills caches, and a periodic task may add a round trip to another one
+        await count("product", visitor.open("/products/blue-mug"))
+        await count("add", visitor.submit("add"))
+        await count("checkout", visitor.open("/checkout"))
+        await count("order", visitor.submit("order", form))
+        assert "Confirmed" in visitor.text("#state")
+    print(buyer, fewest)
+    assert {step: trips for step, trips in fewest.items() if not 0 < trips <= BOUNDS[buyer][step]} == {}
+
+
+async def test_the_confirmation_links_to_an_invoice_that_is_not_issued_yet(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("services.orders.records.invoices._SHARED_MS", 2**42)  # the worker's job is never due
+    await load_prices(pages.store)
+    customer = await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")
+    await customer.submit("order", {**ADDRESS, "country": "DE", "postal_code": "10115", "way": "sandbox:tok_ok"})
+    await customer.waits_for("Confirmed", "#state")
+    order = customer.url.path
+    assert not (await pages.store.range(prefix=SUMMARIES)).records
+    await customer.open(str(customer.page.select("#documents a")[0]["href"]))
+    assert "Invoice 000001" in customer.text()
+    assert "Invoice 000001" in (await customer.open(order)).text("#documents")
