@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Final
 
@@ -23,7 +24,6 @@ from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
 _CSV: Final = "text/csv"
-_FILES_MAX: Final = 2  # that one process makes at a time. Each is in memory until it is sent
 
 
 class ImportQuery(Query, frozen=True):
@@ -43,20 +43,20 @@ class TransferApi:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._imports = Imports(store)
-        self._files = 0
+        self._making = asyncio.Lock()
 
     @post(
         "/v1/imports",
         {202: ImportBody},
         access=Access.STAFF,
-        upload=Upload((_CSV,), FILE_BYTES_MAX),
+        upload=Upload((_CSV, "application/zip"), FILE_BYTES_MAX),
         problems=("invalid_file", "import_running"),
     )
     async def create_import(self, call: Call, query: ImportQuery, body: bytes) -> web.Response:
         """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
 
         A worker does it, while your session lasts. A shop has one import at a time. To import the same file again
-        creates no duplicates."""
+        creates no duplicates. Send a large file in a ZIP archive."""
         if query.currency not in MINOR_DIGITS:
             raise parameter_problem("currency", "invalid_value", f"ISO 4217 has no currency {query.currency} today")
         return _response(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
@@ -87,30 +87,32 @@ class TransferApi:
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
         """Read all refusals and warnings of an import, and its changes, as a CSV file."""
         await self._imports.read(id)
-        return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
+        return self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
 
     @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
     async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
-        """Export all products as a CSV file, which an import can read."""
+        """Export all products as a CSV file, which an import can read.
+
+        The file is streamed. After a failure the connection is closed before the last chunk, which clients report as
+        an error."""
 
         def name_image(image_hash: str) -> str:
             address = f"{query.shop_url.rstrip('/')}/pictures/{image_hash}/large"
             return address if query.shop_url else file_name(image_hash, "large")
 
-        return await self._file(export(self._store, name_image))
+        return self._file(export(self._store, name_image))
 
-    async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
-        """Respond with a whole file. A truncated stream would look like a smaller catalogue."""
-        if self._files >= _FILES_MAX:
-            raise Problem("overloaded", "Other files are being made; try again in a moment")
-        self._files += 1
-        try:
-            content = bytearray(header)
-            async for part in parts:
-                content += part
-        finally:
-            self._files -= 1
-        return web.Response(body=content, content_type=_CSV, charset="utf-8")
+    def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
+        """Stream a file. All downloads together make one part at a time, so that they cannot crowd out customers."""
+
+        async def content() -> AsyncIterator[bytes]:
+            part: bytes | None = header
+            while part is not None:
+                yield part
+                async with self._making:
+                    part = await anext(parts, None)
+
+        return web.Response(body=content(), content_type=_CSV, charset="utf-8")
 
 
 def _response(found: Import, status: int = 200) -> web.Response:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+import io
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import BinaryIO, Final, cast
+from zipfile import ZIP_DEFLATED, ZipFile
 
 from aiohttp import web
 
 from services.contracts.catalogue.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
+from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -16,6 +21,7 @@ from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 _REFRESH_S: Final = 2
+_PLAIN_PRODUCTS_MAX: Final = 10_000  # as a plain CSV file, these can be uploaded again if each takes up to 6 KB
 _FIELDS: Final = {
     "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
     "currency": N_("Currency"), "options": N_("Options"), "is_active": N_("For sale"), "variants": N_("Variants"),
@@ -68,19 +74,34 @@ async def stop(visit: Visit) -> None:
 
 
 async def read_remarks(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks", is_large=True)
-    return _download(reply.body, "import-report.csv")
+    return _download(await visit.orders.download(f"/v1/imports/{visit.part('id')}/remarks"), "import-report.csv")
 
 
 async def read_export(visit: Visit) -> web.Response:
-    parameters = {"shop_url": visit.origin}
-    reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters=parameters, is_large=True)
-    return _download(reply.body, "products.csv")
+    """Send the catalogue. A large one is compressed, so that the file is small enough to be uploaded again."""
+    count = (await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0
+    parts = await visit.orders.download("/v1/catalogue/export", shop_url=visit.origin)
+    if count > _PLAIN_PRODUCTS_MAX:
+        return _download(_zipped(parts, "products.csv"), "products.zip", "application/zip")
+    return _download(parts, "products.csv")
 
 
-def _download(content: bytes, name: str) -> web.Response:
+async def _zipped(parts: AsyncIterator[bytes], name: str) -> AsyncIterator[bytes]:
+    """Yield a ZIP archive with one file. `ZipFile` writes in a single pass if its target cannot seek."""
+    written = io.BytesIO()
+    target = cast(BinaryIO, SimpleNamespace(write=written.write, flush=written.flush))
+    with ZipFile(target, "w", ZIP_DEFLATED) as archive, archive.open(name, "w", force_zip64=True) as file:
+        async for part in parts:
+            file.write(part)
+            yield written.getvalue()
+            written.truncate(written.seek(0))
+    yield written.getvalue()
+
+
+def _download(parts: AsyncIterator[bytes], name: str, media_type: str = "text/csv; charset=utf-8") -> web.Response:
+    """Stream a file. If the service fails meanwhile, the connection is broken off, and the download fails."""
     headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
-    return web.Response(body=content, content_type="text/csv", charset="utf-8", headers=headers)
+    return web.Response(body=parts, headers={**headers, "Content-Type": media_type})
 
 
 _ACTIONS: Final = {"import": upload, "start": start, "stop": stop}

@@ -10,8 +10,8 @@ others.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
 from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
@@ -184,16 +184,30 @@ class Service:
         except (aiohttp.ClientError, TimeoutError) as error:
             raise self._unavailable(error) from None
 
+    async def download(self, path: str, **parameters: str) -> AsyncIterator[bytes]:
+        """Return a file in parts, as they arrive. A refusal is raised here, before the file has begun."""
+        parts = self._stream(path, parameters)
+        await anext(parts)
+        return parts
+
     async def changes(self, path: str) -> AsyncGenerator[None, None]:
         """Read a stream of server-sent events. Yield once for all events that have arrived together."""
+        async with aclosing(self._stream(path, {})) as parts:
+            async for arrived in parts:
+                if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
+                    yield
+
+    async def _stream(self, path: str, parameters: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+        """Yield an empty part when the service has accepted the request, and then the body as it arrives."""
+        url, headers = self._backend.url + path, self._headers(path)
         try:
             async with self._backend.session.get(
-                self._backend.url + path, headers=self._headers(path), timeout=_STREAM_TIMEOUT, allow_redirects=False
+                url, params=parameters, headers=headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
             ) as response:
                 await self._check(response)
+                yield b""
                 async for arrived in response.content.iter_any():
-                    if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
-                        yield
+                    yield arrived
         except (aiohttp.ClientError, TimeoutError) as error:
             raise self._unavailable(error) from None
 

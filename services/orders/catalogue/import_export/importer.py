@@ -44,6 +44,7 @@ from services.orders.catalogue.import_export.merging import (
     with_images,
 )
 from services.orders.catalogue.import_export.product_file import ProductFile, made_up_sku
+from services.orders.catalogue.import_export.sheet import unpacked
 from services.orders.catalogue.inputs import Label, handle_from, input_of
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.prices.pricing import Pricing
@@ -126,8 +127,13 @@ class Report(Struct, frozen=True):
 
 
 async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
-    """Read a file in a thread. The caller has to close the result. Raises `Problem` `invalid_file`."""
-    return await asyncio.to_thread(ProductFile, content, currency, timestamp(at_ms)[:10], encoding)
+    """Read a CSV or ZIP file in a thread. The caller has to close the result. Raises `Problem` `invalid_file`."""
+
+    def read() -> ProductFile:
+        with unpacked(content) as file:
+            return ProductFile(file, currency, timestamp(at_ms)[:10], encoding)
+
+    return await asyncio.to_thread(read)
 
 
 class Importer:

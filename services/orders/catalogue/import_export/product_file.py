@@ -7,6 +7,7 @@ a file of any size. The whole file is read before anything is imported.
 from __future__ import annotations
 
 import hashlib
+import io
 import re
 import sqlite3
 import unicodedata
@@ -35,6 +36,7 @@ _FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
 # Only lists and descriptions may be longer. Other cells are cut here, and are then still too long for the catalogue.
 _CELL_CHARS_MAX: Final = 4096
 _LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
+_HEADER_BYTES_MAX: Final = 2**20  # 200 bytes for each of the most columns that a file may have
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 images
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
 _PRICES: Final = ("price", "sale_price", "former_price")
@@ -85,7 +87,7 @@ class Header:
         is_update = "handle" in found or ("sku" in found and len(found) > 1)
         if not is_update and not ("name" in found and found & {"price", "sale_price", "stock"}):
             detail = "The first row must name the columns, as the product exports of Shopify and WooCommerce do"
-            raise Problem("invalid_file", f"{detail}. Export all columns, and save a spreadsheet or a ZIP file as CSV")
+            raise Problem("invalid_file", f"{detail}. Export all columns, and save a spreadsheet as CSV")
         self.titles = {name: cells[at] for at, name in self.columns.items()}
         self.weight_unit = woocommerce.weight_unit(self.titles.get("weight", ""))
 
@@ -128,7 +130,9 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
 
 def check_header(file: BinaryIO) -> None:
     """Raise `Problem` `invalid_file` unless the file begins like one of products."""
-    rows = sheet.read_rows(file, sheet.encoding_of(file))
+    with sheet.unpacked(file) as content:
+        start = io.BytesIO(content.read(_HEADER_BYTES_MAX))
+    rows = sheet.read_rows(start, sheet.encoding_of(start))
     try:
         Header(next(rows, None))
     finally:

@@ -10,14 +10,18 @@ import codecs
 import csv
 import io
 import re
-from collections.abc import Generator
+import zlib
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from itertools import chain
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, cast
+from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile
 
 from services.shared.problems import Problem
 
 # Some descriptions have whole images in them. In a longer cell, a quotation mark is missing.
 _CELL_CHARS_MAX: Final = 4 * 2**20
+_UNPACKED_BYTES_MAX: Final = 2**30  # a million usual rows fit. The rows are copied to a temporary file
 _COLUMNS_MAX: Final = 5000  # plugins of WooCommerce add some hundred
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
 _MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
@@ -42,6 +46,28 @@ def restored(cell: str) -> str:
     """Return a cell without the apostrophe that protects a formula or a number. "'Tis the season" stays as it is."""
     is_protected = cell.startswith("'") and (_FORMULA.match(cell, 1) or cell[1:].replace(".", "").isdecimal())
     return cell[1:] if is_protected else cell
+
+
+@contextmanager
+def unpacked(file: BinaryIO) -> Iterator[BinaryIO]:
+    """Open the only CSV file in a ZIP archive, or yield `file` if it is no archive. Raises `Problem` `invalid_file`."""
+    file.seek(0)
+    if file.read(4) != b"PK\x03\x04":
+        file.seek(0)
+        yield file
+        return
+    try:
+        with ZipFile(file) as archive:
+            # macOS adds a hidden twin of each file. Other methods than these two could fill the memory in one read.
+            found = [one for one in archive.infolist() if re.fullmatch(r"(?i)(?!__MACOSX/).*\.csv", one.filename)]
+            if len(found) != 1 or found[0].compress_type not in (ZIP_STORED, ZIP_DEFLATED):
+                raise Problem("invalid_file", "Save a spreadsheet as CSV. A ZIP file must contain exactly one CSV file")
+            if found[0].file_size > _UNPACKED_BYTES_MAX:
+                raise Problem("invalid_file", f"The CSV file has more than {_UNPACKED_BYTES_MAX >> 20} MiB. Divide it")
+            with archive.open(found[0]) as member:
+                yield cast(BinaryIO, member)
+    except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:  # RuntimeError: it is encrypted
+        raise Problem("invalid_file", "The ZIP file is damaged or encrypted. Create it again") from error
 
 
 def encoding_of(file: BinaryIO) -> str:

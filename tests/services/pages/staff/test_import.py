@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-import aiohttp
+import asyncio
+from collections.abc import AsyncIterator
 
-from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE
+import aiohttp
+import pytest
+
+import kvstore
+from services.orders.api import import_export
+from services.pages.staff import imports
+from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE, imported
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
 
-async def upload(staff: Visitor, content: str, **more: str) -> None:
+async def upload(staff: Visitor, content: str | bytes, **more: str) -> None:
     form = aiohttp.FormData(staff.fields("import") | more)
-    form.add_field("file", content.encode(), filename="products.csv")
+    form.add_field("file", content.encode() if isinstance(content, str) else content, filename="products.csv")
     await staff.request("POST", staff.url, data=form)
 
 
@@ -46,3 +53,31 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     assert "can buy: 1 of 1" in staff.text("#survey")
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
     assert "2,change,stock,sale,,7,2" in staff.html
+
+
+async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 1)
+    await imported(pages.store, WOOCOMMERCE)
+    staff = await (await pages.staff()).open("/staff/import")
+    async with staff.session.get(staff.url.with_path("/staff/export")) as response:
+        assert "products.zip" in response.headers["Content-Disposition"]
+        await upload(staff, await response.read(), dry_run="yes")
+    await staff.waits_for("The file is checked")
+    assert "Refused: 0. Products: 0 new, 0 changed" in staff.text("#counts")
+
+
+async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    has_arrived = asyncio.Event()
+
+    async def export(*_: object) -> AsyncIterator[bytes]:
+        yield b"Handle\n"
+        await has_arrived.wait()
+        raise kvstore.Unavailable("the store is lost")
+
+    monkeypatch.setattr(import_export, "export", export)
+    staff = await pages.staff()
+    async with staff.session.get(staff.url.with_path("/staff/export")) as response:
+        assert await response.content.readline() == b"Handle\n"
+        has_arrived.set()
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await response.read()

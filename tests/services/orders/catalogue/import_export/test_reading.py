@@ -5,13 +5,14 @@ from __future__ import annotations
 import io
 from contextlib import closing
 from typing import get_args
+from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile
 
 import pytest
 
 from services.contracts.catalogue.imports import REASONS, RemarkCode
-from services.orders.catalogue.import_export import entries, woocommerce
+from services.orders.catalogue.import_export import entries, sheet, woocommerce
 from services.orders.catalogue.import_export.entries import Entry, Refused, Row
-from services.orders.catalogue.import_export.product_file import ProductFile
+from services.orders.catalogue.import_export.product_file import ProductFile, check_header
 from services.orders.catalogue.import_export.sheet import defused, restored
 from services.shared.problems import Problem
 from tests.services.orders.catalogue.import_export.files import SIMPLIFIED, TRADITIONAL
@@ -126,3 +127,26 @@ def test_what_has_no_place_is_reported() -> None:
         b"Attribute 2 value(s)\nvariable,hat,Hat,,,,Size,S,Cloth,Wool\nvariation,hat-s,,Tight,3,hat,Size,S,,\n"
     )
     assert [(one.row, one.value) for one in entry.remarks] == [(2, "hat"), (2, "Cloth: Wool"), (3, "Tight")]
+
+
+def zipped(*names: str, rows: int = 1, method: int = ZIP_DEFLATED) -> bytes:
+    with ZipFile(packed := io.BytesIO(), "w", method) as archive:
+        for name in names:
+            archive.writestr(name, "SKU,Stock\n" + "a,1\n" * rows)
+    return packed.getvalue()
+
+
+def test_an_archive_needs_one_csv_file_of_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sheet, "_UNPACKED_BYTES_MAX", 1000)
+    check_header(io.BytesIO(good := zipped("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
+    for bad in (
+        zipped("xl/workbook.xml"),
+        zipped("a.csv", "b.csv"),
+        zipped("a.csv", rows=1000),
+        zipped("a.csv", method=ZIP_BZIP2),
+        good[:-30],
+        good[:50] + b"damage" + good[56:],
+    ):
+        with pytest.raises(Problem) as refused:
+            check_header(io.BytesIO(bad))
+        assert refused.value.code == "invalid_file"
