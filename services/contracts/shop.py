@@ -184,7 +184,8 @@ class SetupBody(Struct, frozen=True):
     - `test_mail`: the newest test email through the present server and sender, or null.
     - `shop_url`: where the links in emails lead.
     - `texts`: the legal texts that exist in at least one language.
-    - `survey`: which variants cannot be bought, and why. In a large shop, its stock may be a minute old.
+    - `survey`: which variants cannot be bought, and why. In a large shop it covers a sample, and so do `has_shipping`
+      and `has_tax`.
     """
 
     has_name: bool

@@ -48,6 +48,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.payments.declines import CardLimit
 from services.orders.payments.waiting_requests import PaymentResults
 from services.orders.prices.pricing import Pricing
+from services.orders.prices.unsellable import ShopSurvey
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.privacy.export import ExportEndpoints
 from services.orders.providers.loading import OpenProvider
@@ -163,8 +164,8 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods, budget), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
-    known = KnownShop(partial(read_shop, store))
-    api.add(ShopApi(store, known, methods, pricing, settings.mailer, settings.templates), tag="The shop")
+    known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
+    api.add(ShopApi(store, known, methods, survey, settings.mailer, settings.templates), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")

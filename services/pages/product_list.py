@@ -47,6 +47,7 @@ async def read_listing(visit: Visit, **filters: str | None) -> Listing:
     prices = {name: visit.reader.parse_amount(text, currency) for name, text in typed.items()}
     parameters: dict[str, str | int | None] = {
         "q": words,
+        "allow_partial": "true",
         "sort": sort if sort in _SORTS else None,
         "category": visit.parameter("category"),
         "currency": currency if prices else None,

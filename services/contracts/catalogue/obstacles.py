@@ -44,11 +44,13 @@ class Obstacle(Struct):
 
 class Survey(Struct):
     """Of some `variants`, a customer in the shop's own country can order one unit of those that are `buyable`. A
-    variant may have several obstacles. With `standard_rate`, or `no_tax_rate` of another country, it is buyable."""
+    variant may have several obstacles. With `standard_rate`, or `no_tax_rate` of another country, it is buyable.
+    With `is_sample`, the shop has more variants, which were not checked."""
 
     variants: int = 0
     buyable: int = 0
     obstacles: list[Obstacle] = []
+    is_sample: bool = False
 
     def has(self, codes: frozenset[str]) -> bool:
         return any(one.code in codes for one in self.obstacles)

@@ -58,9 +58,9 @@ class CategoryCount(Struct, frozen=True):
 
 class ProductList(Struct, frozen=True):
     """One page of products. If `has_more` is true, `next_cursor` leads to the next page. `count` is the number of
-    products on all pages; it is null with `in_stock`. `categories` is a menu in the order of the tree: the top
-    categories, and those directly below the chosen category and below its ancestors. It leaves out other categories
-    in which the search finds nothing."""
+    products on all pages; it is null with `in_stock`, and in a partial list. `categories` is a menu in the order of
+    the tree: the top categories, and those directly below the chosen category and below its ancestors. It leaves out
+    other categories in which the search finds nothing."""
 
     data: list[ProductSummary]
     has_more: bool

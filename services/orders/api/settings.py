@@ -40,7 +40,6 @@ from services.contracts.shop import (
 from services.orders.catalogue.resizing import image_of_upload
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
-from services.orders.prices.pricing import Pricing
 from services.orders.prices.unsellable import ShopSurvey
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.alerts import recent_alerts
@@ -129,14 +128,14 @@ class ShopApi:
         store: kvstore.Client,
         known: KnownShop,
         methods: PaymentMethods,
-        pricing: Pricing,
+        survey: ShopSurvey,
         mailer: Mailer | None,
         templates: Templates,
     ) -> None:
         self._store = store
         self._known = known
         self._methods = methods
-        self._survey = ShopSurvey(store, pricing, self._can_pay)
+        self._survey = survey
         self._mailer = mailer
         self._templates = templates
         self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
@@ -277,7 +276,7 @@ class ShopApi:
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
             self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
-            self._survey.read(),
+            self._survey.read(self._can_pay),
         )
         tables = decode_tables(priced.value) if priced else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None

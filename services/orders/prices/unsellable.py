@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Final
 
@@ -16,14 +14,13 @@ from services.contracts.prices import STANDARD_CLASS
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.tables_and_coupons import Tables
-from services.orders.records.products import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
+from services.orders.records.products import ITEMS, Item, decode_item, item_key, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import revision_of
 
 _OBSTACLES_MAX: Final = 50  # a file may give each row a tax class of its own. Further ones are counted without a value
 _PAGE_ITEMS: Final = 500  # a process that serves customers pauses for no more than these
-_KEPT_S: Final = 60.0  # a survey of more than one page is used again for this time, though the stock changes
+_SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU time, which each view of the back office's first page costs
 
 
 class Surveyor:
@@ -78,29 +75,29 @@ class Surveyor:
 
 
 class ShopSurvey:
-    """Surveys the whole catalogue. One per process."""
+    """Surveys the catalogue. In a large one it takes the first `_SAMPLE_PAGES` pages of items, and those that
+    `extreme_items` returns, which are the most likely to lack a tax rate, a shipping rate or a way to pay."""
 
-    def __init__(self, store: kvstore.Client, pricing: Pricing, can_pay: Callable[[int, str], bool]) -> None:
-        self._store, self._pricing, self._can_pay = store, pricing, can_pay
-        self._reading = asyncio.Lock()
-        self._last, self._versions, self._read_s = Survey(), (0, 0), 0.0
+    def __init__(
+        self, store: kvstore.Client, pricing: Pricing, extreme_items: Callable[[], Awaitable[list[Item]]]
+    ) -> None:
+        self._store, self._pricing, self._extreme_items = store, pricing, extreme_items
 
-    async def read(self) -> Survey:
-        """Return the survey of all variants. Raises `KvError`."""
-        async with self._reading:
-            tables = (await self._pricing.read()).tables
-            versions = tables.version, revision_of(await self._store.get(PRODUCTS_CHANGED))
-            is_kept = self._last.variants > _PAGE_ITEMS and time.monotonic() - self._read_s < _KEPT_S
-            if not is_kept or versions != self._versions:
-                self._last, self._versions, self._read_s = await self._scan(tables), versions, time.monotonic()
-            return self._last
+    async def read(self, can_pay: Callable[[int, str], bool]) -> Survey:
+        """Return the survey. Raises `KvError`."""
+        surveyor, start = Surveyor((await self._pricing.read()).tables, Survey(), can_pay), ITEMS
+        for _ in range(_SAMPLE_PAGES):
+            page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)
+            await self._add(surveyor, [decode_item(one.value) for one in page.records])
+            if not page.more:
+                return surveyor.survey
+            start = kvstore.key_after(page.records[-1].key)
+        further = {one.sku: one for one in await self._extreme_items() if item_key(one.sku) >= start}
+        await self._add(surveyor, list(further.values()))
+        return replace(surveyor.survey, is_sample=True)
 
-    async def _scan(self, tables: Tables) -> Survey:
-        surveyor, start = Surveyor(tables, Survey(), self._can_pay), ITEMS
-        while records := (await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)).records:
-            items = [item for item in (decode_item(one.value) for one in records) if not item.is_removed]
-            levels = await self._store.get_many([on_hand_key(item.sku) for item in items])
-            for item, level in zip(items, levels, strict=True):
+    async def _add(self, surveyor: Surveyor, items: list[Item]) -> None:
+        levels = await self._store.get_many([on_hand_key(item.sku) for item in items])
+        for item, level in zip(items, levels, strict=True):
+            if not item.is_removed:
                 surveyor.add(item, int(level.value) if level else 0)
-            start = records[-1].key + b"\0"
-        return surveyor.survey

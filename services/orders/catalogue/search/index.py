@@ -6,6 +6,9 @@ word costs about as much as one for a rare word, and the count of its results is
 Relevance is the sum over the words of a search. Each word counts once, by the best place in which a product has it: the
 name, then a label (brand, tag, option value, category, a part of a SKU), then the description. A whole word counts more
 than a prefix. A product with exactly the SKU or barcode that was typed comes first.
+
+Analysing the texts takes most of the time to index a product. A new index is therefore filled in two passes: `add`
+makes a product appear in lists, and `analyse` later adds its words.
 """
 
 from __future__ import annotations
@@ -22,10 +25,13 @@ from sortedcontainers import SortedKeyList, SortedList
 
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import Sort
+from services.contracts.catalogue.products import PRICE_MAX
 from services.orders.catalogue.search.words import Analyser, Wanted, code_of, words_of
 from services.orders.records.products import Product, Variant
 
-K = TypeVar("K", str, int)
+# A currency and a tax class, then which extreme is meant, and a value that is lowest for the most extreme variant.
+Extreme = tuple[str, str, str, int]
+K = TypeVar("K", str, int, Extreme)
 Key = tuple[int, str, int]  # the place of a product in a list: a number or a text to sort by, and then its id
 
 # Of a description, and of all labels together: two pages. A longer text would hold up the process for too long.
@@ -134,35 +140,58 @@ class Found(NamedTuple):
 
 
 class SearchIndex:
-    """`all` and `active` are the slots of all products, and of those that are for sale. Do not change them."""
+    """`all`, `active` (for sale) and `unanalysed` (unknown to `find`) are sets of slots. Do not change them."""
 
     def __init__(self, analyser: Analyser) -> None:
         self._analyser = analyser
         self._slots: dict[int, int] = {}  # by the product's id
         self._entries: dict[int, Entry] = {}  # by slot
-        self.all, self.active = BitMap(), BitMap()
+        self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
         self._names, self._labels, self._descriptions, self._codes = Terms(), Terms(), Terms(), Terms()
         self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
-        self._sorted = {sort: SortedKeyList(key=self._key_of_slot(sort)) for sort in _KEYS}
+        self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
+            (self.currencies, lambda one: {one.currency}),
+            (self.categories, lambda one: set(one.category_ids)),
+            (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
+        )
+        self._extremes = Postings[Extreme]()
+        self._sorted: dict[Sort, SortedKeyList] = {}
         self._category_ids: dict[int, int] = {}  # by a slot of their own
         self._category_terms = Terms()
+
+    def add(self, product: Product) -> None:
+        """Add a product to the lists. No text finds it until it is passed to `analyse` or `change`."""
+        slot = self._slots.setdefault(product.id, len(self._slots))
+        self.unanalysed.add(slot)
+        self._change_lists(slot, None, product)
+
+    def analyse(self, product: Product) -> None:
+        """Index the words of a product from `add`. Do nothing if `change` has replaced or removed it since."""
+        if (slot := self._slots[product.id]) in self.unanalysed:
+            self._change_terms(slot, None, product)
 
     def change(self, before: Product | None, after: Product | None) -> None:
         """Add, replace or remove a product. `before` must be the product as the index has it."""
         product = after or before
-        if product is None:
-            return
-        slot = self._slots.setdefault(product.id, len(self._slots))
+        if product is not None:
+            slot = self._slots.setdefault(product.id, len(self._slots))
+            self._change_terms(slot, None if slot in self.unanalysed else before, after)
+            self._change_lists(slot, before, after)
+
+    def _change_terms(self, slot: int, before: Product | None, after: Product | None) -> None:
+        self.unanalysed.discard(slot)
         kinds: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
             (self._names, lambda one: self._analyser.terms_of_name(one.name)),
             (self._labels, self._terms_of_labels),
             (self._descriptions, self._terms_of_description),
             (self._codes, _codes_of),
-            (self.currencies, lambda one: {one.currency}),
-            (self.categories, lambda one: set(one.category_ids)),
-            (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
+            (self._extremes, lambda one: set(extremes_of(one))),
         )
         for postings, keys_of in kinds:
+            postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
+
+    def _change_lists(self, slot: int, before: Product | None, after: Product | None) -> None:
+        for postings, keys_of in self._filters:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
         if before is not None:
             for slots in (*self._sorted.values(), self.all, self.active):
@@ -197,11 +226,24 @@ class SearchIndex:
             found |= begun | exact
         return Found(found, levels)
 
+    def find_in_names(self, text: str, among: BitMap) -> Found:
+        """Return those of the slots `among` whose names contain all words of a text. This needs no `analyse`."""
+        entries = self._entries
+        for word in set(words_of(text)):
+            among = BitMap([slot for slot in among if word in entries[slot].sort_name])
+        return Found(among, {0: among})
+
+    def extremes(self) -> Iterator[tuple[Extreme, int]]:
+        """Yield the lowest key of `extremes_of` for each currency, tax class and kind, with the id of its product."""
+        lowest = None
+        while key := next(self._extremes.between(lowest, None), None):
+            yield key, self._entries[self._extremes.having([key]).min()].id
+            lowest = (*key[:3], PRICE_MAX + 1)
+
     def in_order(self, found: Found, sort: Sort, after: Place | None) -> Iterator[tuple[Place, Entry]]:
         """Iterate over the products that come after a place. The index must not change meanwhile."""
         levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots}
-        sort = Sort.NAME if sort is Sort.RELEVANCE else sort
-        ordered = self._sorted[sort]
+        ordered = self.sorted_by(sort)
         for relevance in sorted(levels, reverse=True):
             if after is not None and relevance > after.relevance:
                 continue
@@ -216,7 +258,7 @@ class SearchIndex:
 
     def by_age(self, start: int, stop: int) -> list[Entry]:
         """Return a slice of all products, the oldest first. It is the same in each process, unlike their slots."""
-        newest = self._sorted[Sort.NEWEST]
+        newest = self.sorted_by(Sort.NEWEST)
         slots = newest.islice(max(0, len(newest) - stop), max(0, len(newest) - start), reverse=True)
         return [self._entries[slot] for slot in slots]
 
@@ -268,9 +310,23 @@ class SearchIndex:
         text = plain_text(product.description[: 4 * TEXT_CHARS_MAX])
         return self._analyser.terms(text[:TEXT_CHARS_MAX])
 
-    def _key_of_slot(self, sort: Sort) -> Callable[[int], Key]:
-        key, entries = _KEYS[sort], self._entries
-        return lambda slot: key(entries[slot])
+    def sorted_by(self, sort: Sort) -> SortedKeyList:
+        """Return all slots in this order. They are sorted on first use, which is much faster than inserting each."""
+        sort = Sort.NAME if sort is Sort.RELEVANCE else sort
+        if sort not in self._sorted:
+            key, entries = _KEYS[sort], self._entries
+            self._sorted[sort] = SortedKeyList(self.all, key=lambda slot: key(entries[slot]))
+        return self._sorted[sort]
+
+
+def extremes_of(product: Product) -> dict[Extreme, Variant]:
+    """Return the variants for sale, under keys that sort the cheapest, the dearest and the heaviest first."""
+    return {
+        (product.currency, one.tax_class, kind, value): one
+        for one in product.variants
+        if product.is_active and one.is_active
+        for kind, value in (("cheap", one.price), ("dear", -one.price), ("heavy", -one.weight_g * one.needs_shipping))
+    }
 
 
 def _shown_variants(product: Product) -> tuple[Variant, ...]:

@@ -3,8 +3,11 @@
 Each process has an index of all products in its memory (`index.py`). It reads them when it starts, and then follows
 their changes with a watch. So the store has no index records, and the search adds no cost to a sale.
 
-A list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search reads the
-revision of this key, and waits until the index has reached it. For anonymous requests it may be a second old.
+It reads them twice: a short pass for the lists, and a long one for the words. Meanwhile, a query with `allow_partial`
+gets the products that were read so far, and its words are looked for only in names.
+
+Any other list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search
+reads the revision of this key, and waits until the index has reached it. For anonymous requests it may be a second old.
 
 Stock changes with each sale, so it is not in the index. A page reads the stock of its own products, and of at most
 `VARIANTS_READ_MAX` variants. If that is not enough, the page has fewer products, and its cursor continues after them.
@@ -15,7 +18,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Final
 
@@ -34,16 +38,19 @@ from services.contracts.catalogue.product_lists import (
     Sort,
 )
 from services.orders.catalogue.categories import Categories, Tree
-from services.orders.catalogue.search.index import Entry, Found, Place, SearchIndex
+from services.orders.catalogue.search.index import Entry, Found, Place, SearchIndex, extremes_of
 from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import (
     PRODUCTS,
     PRODUCTS_CHANGED,
     Currency,
+    Item,
     Price,
     Product,
     decode_product,
+    item_of,
     on_hand_key,
+    product_key,
 )
 from services.shared.api.paging import PageQuery, after_cursor, cursor_of
 from services.shared.problems import Problem, parameter_problem
@@ -55,7 +62,9 @@ log = structlog.get_logger()
 VARIANTS_READ_MAX: Final = 1000  # for one page: one request to the store, and room for 24 products with 40 variants
 _SITEMAP_PART: Final = 1000  # products. Anybody may ask for a part, so it must cost no more than a search
 WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, before its own time is over
+_PARTIAL_AFTER_S: Final = 1.0  # a small shop fills its index within this time, and so never shows a partial list
 _MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
+_EXTREMES_MAX: Final = 60  # for 20 pairs of currency and tax class. Each is a product of up to 400 KB to read
 _SLICE_S: Final = 0.002  # of work on the index, after which other requests can run
 _OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
 _PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
@@ -73,6 +82,7 @@ Words = Annotated[
 ]
 InStock = Annotated[bool, Meta(description="True finds products that can be sold now, false the others.")]
 IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
+AllowPartial = Annotated[bool, Meta(description="Accept an incomplete list from a process that has just started.")]
 
 
 class ProductsQuery(PageQuery, frozen=True):
@@ -87,6 +97,7 @@ class ProductsQuery(PageQuery, frozen=True):
     in_stock: InStock | None = None
     is_active: IsActive | None = None
     sort: Sort = Sort.RELEVANCE
+    allow_partial: AllowPartial = False
 
 
 class ProductSearch:
@@ -112,7 +123,7 @@ class ProductSearch:
         `invalid_parameter` if the cursor is not valid, `search_not_ready`."""
         after = _place_of(query.starting_after)
         tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
-        await self._reach(revision_of(changed))
+        is_partial = not await self._prepare(query, revision_of(changed))
         self._use(tree)
         index = self._index
         found = self._find(query, is_staff)
@@ -134,8 +145,25 @@ class ProductSearch:
                     break
                 shown.append(body_of(ProductSummary, entry, available=available))
             after = place
+        if is_partial and not shown:  # an empty list would claim that the shop has no such product
+            raise _not_ready()
         cursor = cursor_of(msgspec.msgpack.encode(after)) if has_more else None
-        return ProductList(shown, has_more, cursor, len(found.slots) if query.in_stock is None else None, menu)
+        count = len(found.slots) if query.in_stock is None and not is_partial else None
+        return ProductList(shown, has_more, cursor, count, menu)
+
+    async def _prepare(self, query: ProductsQuery, revision: int) -> bool:
+        """Wait until the index can answer a query. Return false if it is still being filled, and the query allows
+        that. Raises `Problem` `search_not_ready`."""
+
+        def is_filled() -> bool:
+            return self._revision >= 0 and not (query.q and self._index.unanalysed)
+
+        await self._until(is_filled, _PARTIAL_AFTER_S if query.allow_partial else WAIT_S)
+        if self._revision >= 0:
+            await self._reach(revision)
+        if not (is_filled() or query.allow_partial):
+            raise _not_ready()
+        return is_filled()
 
     async def sitemap(self, part: int) -> SitemapPart:
         """Return a part of the catalogue, counted from 1. Raises `Problem`: `not_found`, `search_not_ready`."""
@@ -145,6 +173,14 @@ class ProductSearch:
             raise Problem("not_found", f"The sitemap has only the parts from 1 to {parts}")
         entries = self._index.by_age((part - 1) * _SITEMAP_PART, part * _SITEMAP_PART)
         return SitemapPart([one.handle for one in entries if one.is_active], parts)
+
+    async def extreme_items(self) -> list[Item]:
+        """Return the cheapest, the dearest and the heaviest variant for sale of each currency and tax class, as far as
+        the index knows them now. Raises `KvError`."""
+        ids = dict(islice(self._index.extremes(), _EXTREMES_MAX))
+        products = filter(None, map(_product_in, await self._store.get_many(map(product_key, set(ids.values())))))
+        found = {key: (one, variant) for one in products for key, variant in extremes_of(one).items() if key in ids}
+        return [item_of(*one) for one in found.values()]
 
     def _find(self, query: ProductsQuery, is_staff: bool) -> Found:
         """Return the products that meet all conditions but those on category and stock."""
@@ -156,7 +192,9 @@ class ProductSearch:
             slots &= index.currencies.having([query.currency])
         if query.min_price is not None or query.max_price is not None:
             slots &= index.prices.having(index.prices.between(query.min_price, query.max_price))
-        return Found(slots, {0: slots}) if query.q is None else index.find(query.q, slots)
+        if query.q is None:
+            return Found(slots, {0: slots})
+        return index.find_in_names(query.q, slots) if index.unanalysed else index.find(query.q, slots)
 
     # --- categories ---------------------------------------------------------------------------------------------------
 
@@ -191,21 +229,36 @@ class ProductSearch:
         """Fill the index, and follow all changes of products. It goes on after failures of the store."""
         while True:
             try:
-                await self._fill()
-                self.was_filled.set()
-                await self._follow()
-            except kvstore.KvError as error:  # the changes may be forgotten, or the store may be a restored one
-                log.warning("the search cannot follow the products, and reads them again", code=error.code)
-            self._revision = -1
+                revision = await self._fill()
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(self._analyse(revision))
+                    await self._follow()
+            except* kvstore.KvError as errors:  # the changes may be forgotten, or the store may be a restored one
+                log.warning("the search has failed, and reads all products again", error=str(errors.exceptions[0]))
+            self._index, self._tree, self._revision = SearchIndex(self._analyser), None, -1
             await asyncio.sleep(_PAUSE_S)
 
-    async def _fill(self) -> None:
-        self._index, self._tree = SearchIndex(self._analyser), None
+    async def _fill(self) -> int:
+        """Add all products to the lists of the empty index, and return the revision at which they were read."""
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
+        await self._read_all(revision, self._index.add)
+        await self._advance(revision)
+        return revision
+
+    async def _analyse(self, revision: int) -> None:
+        for sort in Sort:  # so that no later request has to sort all products
+            await self._yield_if_due()
+            self._index.sorted_by(sort)
+        await self._read_all(revision, self._index.analyse)
+        self.was_filled.set()
+        await self._advance(0)  # only to wake the searches that wait
+
+    async def _read_all(self, revision: int, take: Callable[[Product], None]) -> None:
         if revision:  # otherwise the store is empty, and 0 would mean the newest revision
             async for record in self._store.scan(prefix=PRODUCTS, revision=revision):
-                await self._change(None, record)
-        await self._advance(revision)
+                if product := _product_in(record):
+                    take(product)
+                await self._yield_if_due()
 
     async def _follow(self) -> None:
         start, end, first = PRODUCTS_CHANGED, kvstore.prefix_end(PRODUCTS), self._revision + 1
@@ -213,27 +266,35 @@ class ProductSearch:
             async for events in watch.revisions():
                 for event in events:
                     if event.key.startswith(PRODUCTS):
-                        await self._change(event.prev, event.record)
+                        self._index.change(_product_in(event.prev), _product_in(event.record))
+                        await self._yield_if_due()
                 await self._advance(events[0].revision)
 
-    async def _change(self, before: kvstore.Record | None, after: kvstore.Record | None) -> None:
-        self._index.change(_product_in(before), _product_in(after))
+    async def _yield_if_due(self) -> None:
         if time.monotonic() > self._slice_ends_s:
             await asyncio.sleep(0)
             self._slice_ends_s = time.monotonic() + _SLICE_S
 
     async def _advance(self, revision: int) -> None:
         async with self._has_advanced:
-            self._revision = revision
+            self._revision = max(self._revision, revision)
             self._has_advanced.notify_all()
 
     async def _reach(self, revision: int) -> None:
         """Wait until the index has all changes up to a revision. Raises `Problem` `search_not_ready`."""
-        try:
-            async with asyncio.timeout(WAIT_S), self._has_advanced:
-                await self._has_advanced.wait_for(lambda: self._revision >= revision)
-        except TimeoutError:
-            raise Problem("search_not_ready", "This process is still reading the products: try again") from None
+        await self._until(lambda: self._revision >= revision, WAIT_S)
+        if self._revision < revision:
+            raise _not_ready()
+
+    async def _until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
+        """Wait until a condition on the index is met, or until the time is over."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s), self._has_advanced:
+                await self._has_advanced.wait_for(is_met)
+
+
+def _not_ready() -> Problem:
+    return Problem("search_not_ready", "This process is still reading the products: try again")
 
 
 def _product_in(record: kvstore.Record | None) -> Product | None:

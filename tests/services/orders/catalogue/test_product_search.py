@@ -148,9 +148,9 @@ async def test_a_new_process_is_not_ready_before_it_can_list(
 ) -> None:
     may_fill, fill_index = asyncio.Event(), ProductSearch._fill
 
-    async def held(searching: ProductSearch) -> None:
+    async def held(searching: ProductSearch) -> int:
         await may_fill.wait()
-        await fill_index(searching)
+        return await fill_index(searching)
 
     monkeypatch.setattr(ProductSearch, "_fill", held)
     monkeypatch.setattr("services.shared.serving.app.READY_AGE_S", 0)
@@ -160,6 +160,45 @@ async def test_a_new_process_is_not_ready_before_it_can_list(
         may_fill.set()
         assert (await shop.orders.get("/v1/products")).status == 200
         assert (await shop.orders.get("/readyz")).status == 200
+
+
+async def test_lists_work_and_stay_fresh_before_the_texts_are_analysed(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids, catalogue = await fill(store), Catalogue(store)
+    may_analyse, analyse = asyncio.Event(), ProductSearch._analyse
+
+    async def held(searching: ProductSearch, revision: int) -> None:
+        await may_analyse.wait()
+        await analyse(searching, revision)
+
+    monkeypatch.setattr(ProductSearch, "_analyse", held)
+    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    async with running(store) as searching:
+        assert await initials(searching, sort=Sort.PRICE, min_price=400) == "CSH"
+        assert await initials(searching, category=ids["Home"]) == "CS"
+        assert (await searching.sitemap(1)).handles[:2] == ["cup", "spade"]
+        page = await searching.page(ProductsQuery(q="RECIPE eclair", allow_partial=True), is_staff=False)
+        assert ([one.sku for one in page.data], page.count) == (["e"], None)
+        with pytest.raises(Problem, match="still reading"):  # and not an empty list
+            await initials(searching, q="kitchen", allow_partial=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(search, "WAIT_S", 0)
+            with pytest.raises(Problem, match="still reading"):
+                await initials(searching, q="recipe")
+        cup = await catalogue.by_sku("c")
+        assert cup is not None
+        await catalogue.save(msgspec.structs.replace(input_of(cup.product), name="Mug"), cup, None)
+        assert await initials(searching) == "ÉHMS"
+        assert not searching.was_filled.is_set()
+        may_analyse.set()
+        await searching.was_filled.wait()
+        assert [await initials(searching, q=text) for text in ("kitchen", "mugs", "cup", "spades")] == [
+            "M",
+            "M",
+            "",
+            "S",
+        ]
 
 
 async def test_categories_that_a_restore_has_taken_away_are_gone(store: kvstore.Client) -> None:
@@ -191,3 +230,24 @@ async def test_lists_over_http(store: kvstore.Client) -> None:
             response = await shop.orders.get("/v1/products", params={parameter: value})
             found = await problem(response, 400, "invalid_parameter")
             assert found["errors"][0]["pointer"] == f"/{parameter}"
+
+
+async def test_a_partial_list_has_the_products_that_were_read_so_far(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fill(store)
+    has_one, may_continue = asyncio.Event(), asyncio.Event()
+
+    async def held(_: ProductSearch) -> None:
+        has_one.set()
+        await may_continue.wait()
+
+    monkeypatch.setattr(ProductSearch, "_yield_if_due", held)
+    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    async with running(store) as searching:
+        await has_one.wait()
+        page = await searching.page(ProductsQuery(allow_partial=True), is_staff=False)
+        assert ([one.name for one in page.data], page.count) == (["Cup"], None)
+        may_continue.set()
+        await searching.was_filled.wait()
+        assert await initials(searching, allow_partial=True) == "CÉHS"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from pyroaring import BitMap
 
 import kvstore
+from services.orders.catalogue.search import search
+from services.orders.catalogue.search.index import SearchIndex
 from services.pages import product_list
 from tests.services.orders.catalogue.test_product_search import fill
 from tests.services.pages.conftest import Pages
@@ -37,3 +40,10 @@ async def test_search_count_order_and_prices(
     staff = await (await pages.staff()).open("/staff/products?q=hoodie+xs")
     assert staff.text("tbody small, tbody td") == "2 variants from €40.00 from €40.00 2"
     assert (await staff.open(f"/staff/products?show=sold_out&category={ids['Home']}")).text("tbody a") == "Spade"
+
+
+async def test_customers_can_search_while_the_index_is_filled(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SearchIndex, "unanalysed", property(lambda _: BitMap([99])), raising=False)
+    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    guest = await (await pages.guest()).open("/?q=cup")
+    assert (guest.status, len(guest.page.select(".products li")), guest.text("#count")) == (200, 1, "")

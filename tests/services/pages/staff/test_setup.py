@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import aiohttp
+import pytest
 
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.shop import Alarm
 from services.orders.app import Settings
+from services.orders.prices import unsellable
 from services.orders.records.alerts import raise_alert
 from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
@@ -128,3 +130,24 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
         await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})
         await admin.open("/staff/setup")
     assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "Done"
+
+
+async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsellable, "_PAGE_ITEMS", 1)
+    await imported(
+        pages.store,
+        "Handle,Title,Variant SKU,Variant Price,Variant Tax Class,Variant Grams,Currency\n"
+        + "".join(f"a{at},A,a{at},10,,100,\n" for at in range(10, 30))
+        + "z1,Anvil,z1,10,,9000,\nz2,Book,z2,10,reduced,,\nz3,Flag,z3,10,,,USD\nz4,Pin,z4,0.01,,,\n",
+    )
+    orders, headers = pages.paid.shop.orders, pages.paid.staff.headers
+    shipping = {"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000, "goods_min": 2}
+    tables = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 25_000}], "shipping_rates": [shipping]}
+    assert (await orders.put("/v1/price-tables", json=tables, headers=headers)).ok
+    assert (await orders.get("/v1/products")).ok  # it waits until the index has the import
+    survey = (await (await orders.get("/v1/shop/setup", headers=headers)).json())["survey"]
+    assert survey["variants"] < 20
+    assert {one["sku"]: one["code"] for one in survey["obstacles"] if one["code"] != "sold_out"} == {
+        "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
+    }  # fmt: skip
+    assert "for a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")
