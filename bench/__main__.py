@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import micro
-from bench.commands import compare, core, crowd, http, redis_gateway, sale, scale_out, summary, tail, visit
+from bench.commands import catalogue, compare, core, crowd, http, redis_gateway, sale, scale_out, summary, tail, visit
 from bench.commands.core import Options
 from bench.common.arguments import absolute
 from bench.common.exits import exit_code
@@ -42,6 +42,7 @@ def main() -> int:
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     visit.add_arguments(commands.add_parser("visit", help="visits a second through the pages, and what one costs"))
     crowd.add_arguments(commands.add_parser("crowd", help="more visitors than the shop can serve, through Caddy"))
+    catalogue.add_arguments(commands.add_parser("catalogue", help="100,000 products: a restart, each page, memory"))
     scale_out.add_arguments(commands.add_parser("scale-out", help="throughput with 1, 2 and 4 slow processes"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, alternately"))
     tail.add_arguments(commands.add_parser("tail", help="tail latency during a backup, a join and compactions"))
@@ -59,6 +60,7 @@ def main() -> int:
         "sale": sale.run,
         "visit": visit.run,
         "crowd": crowd.run,
+        "catalogue": catalogue.run,
         "scale-out": scale_out.run,
         "compare": compare.run,
         "tail": tail.run,

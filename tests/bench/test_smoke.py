@@ -118,6 +118,11 @@ def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
     assert len(re.findall(r" [1-9][\d,]*/s ", output)) == 2, output
 
 
+def test_catalogue_measures_a_restart_and_each_page(tmp_path: Path) -> None:
+    output = bench(tmp_path, "catalogue --products 10 --idle 0.5")
+    assert all(row in output for row in ("| the home page works", "| /staff/export", "| all")), output
+
+
 def test_micro_times_a_function(tmp_path: Path) -> None:
     # `make test` runs all of bench/micro, but without timing.
     bench(

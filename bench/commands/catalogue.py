@@ -1,0 +1,178 @@
+"""`python -m bench catalogue`: a shop with a large catalogue. It measures a restart of the order service, the CPU time
+of each page, and the memory and the writes of the idle shop."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import Path
+
+import aiohttp
+from msgspec.structs import replace
+from rich.console import Console
+
+import kvstore
+from bench.common import markdown
+from bench.common.arguments import absolute, between
+from bench.common.results import BenchError
+from bench.sale import measure as sale
+from bench.sale.connections import Connection
+from bench.sale.shop import ADMIN
+from bench.visit.browser import Browser
+from bench.visit.shop import ShopWithPages
+from bench.visit.visitors import OUR_PAGES, PASSWORD, SEED, Catalogue, email_of
+from demo.seed.assortment import CATEGORIES
+from demo.seed.load import load_prices
+from demo.seed.products import product
+from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.inputs import product_of
+from services.orders.catalogue.writes import product_write
+from services.orders.records.products import PRODUCTS_CHANGED, on_hand_key, total_key
+from services.shared.auth.tokens import Role
+from services.shared.store.ids import Ids, now_ms
+from services.users.service import create_staff
+from tests.support.rig.cluster import until
+
+_PUTS_AT_ONCE = 1000  # a transaction has at most 1,024 operations
+_HANGS_S = 600.0  # ten times what the export of 100,000 products takes
+_ADDRESS = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
+_Say = Callable[[str], None]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    parser.description = "A restart, the CPU time of each page, and the idle shop. bench/README.md has the details."
+    add("--products", type=between(10, 1_000_000), default=100_000, help="in the catalogue (default: %(default)s)")
+    add("--idle", type=between(0.5, 3600, float), default=15, help="seconds without requests (default: %(default)s)")
+    add("--scratch", type=absolute, help="directory for the data (default: temporary)")
+
+
+def run(options: argparse.Namespace, console: Console) -> int:
+    """Measure, print and return 0. Raises BenchError if a page fails."""
+    shop, say = LargeShop(options.products), partial(console.out, highlight=False)
+    with (
+        tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as scratch,
+        sale.running(shop, sale.Run(has_documents=True), (), Path(scratch)),
+    ):
+        asyncio.run(shop.measure(options.idle, say))
+        shop.check()
+    return 0
+
+
+class LargeShop(ShopWithPages):
+    """The products have stock, but no images, stock history or events, which would take most of the time to write.
+    The page cache is off, so that it cannot hide a failure or a cost."""
+
+    def __init__(self, products: int) -> None:
+        super().__init__(Catalogue(10), customers=0, has_cache=False)
+        self._products = products
+
+    async def measure(self, idle_s: float, say: _Say) -> None:
+        cookies: dict[bytes, bytes] = {}
+        connection = Connection()
+        await OUR_PAGES.sign_in(Browser(connection, self.port, _ADDRESS, cookies, defaultdict(list)), email_of(0))
+        connection.close()
+        staff = {"Cookie": b"; ".join(map(b"=".join, cookies.items())).decode()}
+        proxy = {"X-Forwarded-For": _ADDRESS}
+        async with aiohttp.ClientSession(headers=proxy, timeout=aiohttp.ClientTimeout(_HANGS_S)) as session:
+            say(f"{self._products:,} products\n\n{await self._restart(session)}\n")
+            rows = [await self._cost(session, path, staff if "/staff" in path else {}) for path in await self._paths()]
+        say(markdown.table(("page", "CPU ms, all processes", "KB"), rows))
+        say(f"\n{await self._idle(idle_s)}")
+
+    async def _restart(self, session: aiohttp.ClientSession) -> str:
+        async def works(url: str) -> bool:
+            orders.check()
+            async with session.get(url) as response:
+                return response.status == 200
+
+        [orders], rows = self._roles["orders"], []
+        orders.kill()
+        orders.start()
+        begun_s, before = time.monotonic(), self._cpu_s()
+        for name, url in (
+            ("the home page works", f"http://127.0.0.1:{self.port}/"),
+            ("lists are complete", f"http://127.0.0.1:{self._setup.port}/v1/products"),
+            ("the search is complete", f"http://127.0.0.1:{self._setup.port}/readyz"),
+        ):
+            await until(partial(works, url), _HANGS_S, name, poll_s=0.1)
+            rows.append((name, f"{time.monotonic() - begun_s:.1f}", f"{self._cpu_s() - before:.1f}"))
+        return markdown.table(("after a restart", "seconds", "CPU seconds, all processes"), rows)
+
+    async def _cost(self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]) -> tuple[str, str, str]:
+        """Return the row of a page. It is requested once, so the figure includes whatever a first request builds."""
+        before, size = self._cpu_s(), 0
+        url = f"http://127.0.0.1:{self._setup.port if path.startswith('/v1/') else self.port}{path}"
+        async with session.get(url, headers=headers, allow_redirects=False) as response:
+            if response.status != 200:
+                raise BenchError(f"{path} got the status {response.status}")
+            async for part in response.content.iter_any():
+                size += len(part)
+        return path, f"{(self._cpu_s() - before) * 1000:,.0f}", f"{size / 1000:,.0f}"
+
+    async def _paths(self) -> list[str]:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            category = (await Categories(store).tree()).children(0)[0]
+        return [
+            "/", "/?sort=price", "/?sort=-price", "/?sort=newest", f"/?category={category}", "/?q=s", "/?q=blue+mugs",
+            "/?currency=EUR&min_price=1", f"/products/{product(SEED, 1).product.handle}", "/cart", "/sitemap.xml",
+            "/sitemaps/1.xml", "/sitemaps/categories.xml", "/v1/products?limit=100&in_stock=false", "/v1/categories",
+            "/staff", "/staff/setup", "/staff/products", "/staff/products?show=sold_out", "/staff/new-product",
+            "/staff/categories", "/staff/prices", "/staff/import", "/staff/orders", "/staff/export",
+        ]  # fmt: skip
+
+    async def _idle(self, idle_s: float) -> str:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            first = (await store.status()).commit_index
+            await asyncio.sleep(idle_s)
+            entries = (await store.status()).commit_index - first
+        roles = {**self._cluster.pids, **{role: [one.pid for one in own] for role, own in self._roles.items()}}
+        memory = {role: sum(map(_memory_bytes, pids)) for role, pids in roles.items() if role != "mail server"}
+        rows = [(role, f"{size / 1e6:,.0f}") for role, size in (*memory.items(), ("all", sum(memory.values())))]
+        table = markdown.table(("process", "memory, MB"), rows)
+        return f"{table}\n\nThe idle shop writes {entries / idle_s:.1f} log entries a second."
+
+    def _cpu_s(self) -> float:
+        return sum(self.cpu_seconds().values())
+
+    async def _fill(self) -> None:
+        [orders] = self._roles["orders"]
+        orders.stop()  # or it would index each product, only to be restarted
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await load_prices(store)
+            categories = Categories(store)
+            puts = _puts(self._products, {one.path: await categories.ensure(one.path, None) for one in CATEGORIES})
+
+            async def write() -> None:
+                while batch := list(islice(puts, _PUTS_AT_ONCE)):
+                    await store.txn(success=[*batch, kvstore.Put(PRODUCTS_CHANGED, b"")])
+
+            await asyncio.gather(write(), write())  # one prepares a batch while the store writes that of the other
+        orders.start()
+
+    async def _register(self) -> None:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await create_staff(store, email_of(0), PASSWORD, "Ada", 30, Role.ADMIN, replace=False)
+
+
+def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
+    """Yield the records of the seed's first `count` products."""
+    ids = Ids()
+    for seeded in (product(SEED, number) for number in range(1, count + 1)):
+        given = replace(seeded.product, category_ids=(category_ids[seeded.category],))
+        for one in product_write(product_of(given, None, ids.next(), now_ms(), 0), None).operations:
+            if isinstance(one, kvstore.Put) and one.key != PRODUCTS_CHANGED:
+                yield one
+        for sku in dict.fromkeys(sku for sku, _, _ in seeded.stock):
+            yield from (kvstore.Put(key_of(sku), b"25") for key_of in (on_hand_key, total_key))
+
+
+def _memory_bytes(pid: int) -> int:
+    """Return the proportional set size of a process, in which shared libraries count only in part."""
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().split("\nPss:")[1].split()[0]) * 1024
