@@ -16,6 +16,7 @@ import kvstore
 from services.contracts.shop import FRESH_S, KnownShop
 from services.pages import invoices
 from services.pages.extension import OpenExtension
+from services.pages.proxy_files import copying_to
 from services.pages.rendering import check_templates
 from services.pages.routing import Router
 from services.pages.shop import (
@@ -138,6 +139,7 @@ def create_app(
     *,
     site: Site,
     open_extension: OpenExtension | None = None,
+    file_cache: Path | None = None,
 ) -> web.Application:
     """Make the application. Only an extension uses `store`, so the pages start without a store."""
     pages = [page for part in _PARTS for page in part.PAGES]
@@ -147,6 +149,8 @@ def create_app(
         pages += extension.pages
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
+    if file_cache is not None:
+        app.middlewares.append(copying_to(file_cache))
     backends = Backends(site, app[METRICS].registry)
     app[HEALTH].orders = Monitor(backends.orders.check_readiness)
     app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -22,7 +23,11 @@ from services.shared.serving.serve import check_service_url, is_loopback, load_f
 @click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
     "--cache/--no-cache", default=True,
-    help="Keep lists, product pages and legal texts in memory for a few seconds, and images for a few minutes.",
+    help="Keep lists, product pages and legal texts in memory for a few seconds. Images are kept in either case.",
+)  # fmt: skip
+@click.option(
+    "--file-cache", type=Path, envvar="PAGES_FILE_CACHE", show_envvar=True, metavar="DIRECTORY",
+    help="Copy images and the stylesheet to this tmpfs, for the proxy to serve. See docs/shop/pages.md.",
 )  # fmt: skip
 @click.option(
     "--extension", default="", metavar="MODULE:FUNCTION",
@@ -35,6 +40,7 @@ def main(
     overlay: str,
     console_url: str,
     cache: bool,
+    file_cache: Path | None,
     extension: str,
     **options: Any,
 ) -> None:
@@ -62,4 +68,4 @@ def main(
             "--extension is only for trying the shop. It needs --host 127.0.0.1, and only one worker"
         )
     open_extension = load_function(extension) if extension else None
-    serve("pages", partial(create_app, site=site, open_extension=open_extension), **options)
+    serve("pages", partial(create_app, site=site, open_extension=open_extension, file_cache=file_cache), **options)

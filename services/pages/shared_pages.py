@@ -30,7 +30,8 @@ Query = tuple[tuple[str, str], ...]
 # A list has some 15 KB and a product 6 KB. That is room for about as many pages as a process can make in their TTL.
 _PAGE_REGION_BYTES: Final = 32 * 2**20
 _FILE_REGION_BYTES: Final = 128 * 2**20  # the small and the large image of about 1,000 products with photos
-_FILE_TTL_S: Final = 300  # how long a deleted image is still served, and how old a sitemap may be
+# A deleted image must be gone within five minutes, and a proxy's copy may last `proxy_files.PERIOD_S` longer than this.
+_FILE_TTL_S: Final = 180
 # A browser asks each time, because the next page may have a cart.
 _FOR_A_CDN: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
@@ -51,7 +52,7 @@ class SharedPages:
         self._room = room
         self._site = site
         self._backends = backends
-        self._pages: Cache[SharedHtml] = backends.new_cache("pages", SHARED_TTL_S, _PAGE_REGION_BYTES)
+        self._pages: Cache[SharedHtml] = backends.new_cache("pages", backends.page_ttl_s, _PAGE_REGION_BYTES)
         self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
 
     async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
@@ -76,8 +77,9 @@ class SharedPages:
             file = _File(
                 made.body if isinstance(made.body, bytes) else b"", CIMultiDictProxy(CIMultiDict(made.headers))
             )
-            is_public = "public" in made.headers.get("Cache-Control", "")
-            return Entry(file, len(file.body), Region.CANONICAL if is_public else None)
+            caching = made.headers.get("Cache-Control", "")
+            is_cached = "public" in caching and (self._site.has_cache or "immutable" in caching)
+            return Entry(file, len(file.body), Region.CANONICAL if is_cached else None)
 
         try:
             file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)

@@ -369,6 +369,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
     ours = list(Path("/opt/kvstore/deploy/one-machine").glob("*.d"))
     for drop_ins in ours:
         copy_directory(drop_ins, _SYSTEMD / drop_ins.name)
+    shutil.copy("/opt/kvstore/deploy/one-machine/run-shop-files.mount", _SYSTEMD)
     backups = settings["BACKUP_DIRECTORY"] or local_backups(ON_SERVER)
     writable = f'[Service]\nReadWritePaths="-{backups}"\n'
     replace_file(_SYSTEMD / "kvstore-backup.service.d/directory.conf", writable.encode())

@@ -67,7 +67,7 @@ class Site(Struct, frozen=True, kw_only=True):
     - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
     - `overlay`: the owner's templates, styles and translations.
     - `test_cards`: the providers that move no real money, each with the cards that the checkout offers for it.
-    - `has_cache`: if it is false, each page and each image is read from the order service.
+    - `has_cache`: if it is false, each page is made from fresh data. Images are cached all the same.
     """
 
     users_url: str
@@ -91,13 +91,13 @@ class Backends:
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
         self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
-        self._has_cache = site.has_cache
+        self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
-        self.settings: Cache[Any] = self.new_cache("settings", SHARED_TTL_S, _SETTINGS_BYTES)
+        self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_BYTES)
 
     def new_cache(self, name: str, ttl_s: float, region_bytes: int) -> Cache[Any]:
         """Return a cache for values from the order service. `name` is its label in the metrics."""
-        return Cache(name, ttl_s if self._has_cache else 0, region_bytes, self.orders, self._lookups)
+        return Cache(name, ttl_s, region_bytes, self.orders, self._lookups)
 
 
 class Visit:

@@ -56,10 +56,10 @@ class Pages:
         urls = {
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
         }
+        file_cache = settings.pop("file_cache", None)
         site = Site(**{"secret": SECRET, "zone": UTC, "test_cards": TEST_CARDS, **urls, **settings})
-        app = create_app(
-            store or as_program(self.store, "pages"), None, limit, site=site, open_extension=open_extension
-        )
+        store = store or as_program(self.store, "pages")
+        app = create_app(store, None, limit, site=site, open_extension=open_extension, file_cache=file_cache)
         app[PROXIES] = Proxies(["127.0.0.1"])
         self.server = await self._stack.enter_async_context(TestServer(app))
 

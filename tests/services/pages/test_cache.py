@@ -213,6 +213,8 @@ async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
     guest, cached.calls[:] = await pages.guest(), []
     assert [(await fetched(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
     assert (len(cached.calls), list(guest.session.cookie_jar)) == (2, [])
+    image = f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"
+    assert ([(await fetched(guest, image))[0] for _ in range(2)], len(cached.calls)) == ([200, 200], 3)
 
 
 async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memory(

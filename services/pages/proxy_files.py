@@ -1,0 +1,70 @@
+"""Copies images and the stylesheet into a directory, from which a proxy serves them without asking the pages.
+
+The file for `/pictures/abc/small` is `DIRECTORY/PERIOD/pictures/abc/small`, where PERIOD is the Unix time without its
+last two digits. The proxy looks only in the current period (`deploy/one-machine/Caddyfile`), so each file expires
+within 100 seconds, even if no process is there to delete it. A request for a missing file reaches the pages, which
+write it again.
+
+The directory must be a file system of its own (`deploy/one-machine/run-shop-files.mount`). Its size is the bound of
+this cache, and its options keep the proxy from following links.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import shutil
+import time
+from pathlib import Path
+from typing import Final
+
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+PERIOD_S: Final = 100
+# The Caddyfile has the same pattern. These addresses contain the hash of their content, so they are the same for all.
+_PATHS: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
+
+log = structlog.get_logger("services.pages")
+
+
+def copying_to(directory: Path) -> Middleware:
+    """Empty the directory, because the shop may have been restored, and return the middleware that fills it."""
+    _delete_periods(directory, kept=())
+    failed_period = 0  # after an error, such as a full file system, nothing more is tried or logged in that period
+
+    @web.middleware
+    async def copy(request: web.Request, handler: Handler) -> web.StreamResponse:
+        nonlocal failed_period
+        response, path = await handler(request), request.rel_url.raw_path
+        if not (_PATHS.fullmatch(path) and "immutable" in response.headers.get("Cache-Control", "")):
+            return response
+        period = int(time.time()) // PERIOD_S
+        if isinstance(response, web.Response) and isinstance(response.body, bytes) and period != failed_period:
+            try:
+                await asyncio.to_thread(_write, directory, period, path[1:], response.body)
+            except OSError as error:
+                failed_period = period
+                log.warning("the file cache takes no more files, so the pages serve them", error=str(error))
+        return response
+
+    return copy
+
+
+def _write(directory: Path, period: int, name: str, content: bytes) -> None:
+    """Write a file atomically, and delete the expired ones if it is the first of its period. Raises OSError."""
+    folder = directory / str(period)
+    if not folder.exists():
+        _delete_periods(directory, kept=(period, period + 1))  # another process may have begun the next one
+    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    draft = folder / f"draft-{secrets.token_hex(8)}"
+    draft.write_bytes(content)
+    draft.rename(folder / name)
+
+
+def _delete_periods(directory: Path, kept: tuple[int, ...]) -> None:
+    for folder in directory.glob("[0-9]" * 8):
+        if int(folder.name) not in kept:
+            shutil.rmtree(folder, ignore_errors=True)  # another process may be deleting it too

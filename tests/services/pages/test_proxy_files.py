@@ -1,0 +1,136 @@
+"""Caddy, with the shipped configuration, serves the images and the stylesheet that the pages have copied for it."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import aiohttp
+import pytest
+from yarl import URL
+
+from bench.common import proxy
+from services.pages import proxy_files, shared_pages
+from services.pages.proxy_files import PERIOD_S
+from tests.services.orders.catalogue.test_images import RED, give
+from tests.services.pages.conftest import Pages
+from tests.services.pages.test_overlay import write
+from tests.support.imports import ROOT
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process
+
+_MOUNT = ROOT / "deploy/one-machine/run-shop-files.mount"
+needs_caddy = pytest.mark.skipif(shutil.which("caddy") is None, reason="caddy is not installed: apt install caddy")
+
+
+@asynccontextmanager
+async def caddy(pages: Pages, files: Path, *wrapper: str) -> AsyncIterator[int]:
+    (port,), config = free_ports(1), files.with_name("Caddyfile")
+    config.write_text(proxy.adapted(proxy.CADDYFILE.read_text(), {"pages": pages.server.port or 0}))
+    variables = {"SHOP_URL": f"http://127.0.0.1:{port}", "SHOP_FILES": str(files), "HOME": str(files.parent)}
+    command = [*wrapper, "caddy", "run", f"--config={config}", "--adapter=caddyfile"]
+    with Process(files.with_name("caddy.log"), command, environment=variables) as process:
+        await asyncio.to_thread(process.wait_for_port, port)
+        yield port
+
+
+async def get(port: int | None, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes, dict[str, Any]]:
+    """Return the status, the body and the headers. Only a response of the pages has an `X-Request-Id`."""
+    url = URL(f"http://127.0.0.1:{port}{path}", encoded=True)
+    async with aiohttp.request(method, url, headers=headers, allow_redirects=False) as got:
+        return got.status, await got.read(), {name.title(): got.headers.getall(name) for name in got.headers}
+
+
+async def public_paths(pages: Pages) -> tuple[str, str]:
+    image = f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"
+    return image, re.findall(r"/style-\w+\.css", (await get(pages.server.port, "/"))[1].decode())[0]
+
+
+def copies(files: Path) -> set[str]:
+    return {one.relative_to(files).as_posix() for one in files.rglob("*") if one.is_file()}
+
+
+@needs_caddy
+async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_path: Path) -> None:
+    (files := tmp_path / "files").mkdir()
+    await pages.serve(file_cache=files)
+    async with caddy(pages, files) as port:
+        for path in await public_paths(pages):
+            status, body, headers = await get(port, path)
+            assert (status, "X-Request-Id" in headers) == (200, True)
+            # A new period may begin between two requests, but not twice.
+            hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
+            responses = [await get(port, path, **hostile) for _ in range(2)]
+            copy = next(one for one in responses if "X-Request-Id" not in one[2])
+            for varying in ("X-Request-Id", "Date", "Server"):
+                headers.pop(varying)
+                copy[2].pop(varying, None)
+            assert copy == (200, body, headers)
+            assert (await get(port, path, "POST"))[0] in (403, 405)
+
+        now = int(time.time()) // PERIOD_S
+        write(files, {f"{now - 1}/pictures/old/small": "x", f"{now}/pictures/a/other": "x", f"{now}/cart": "x"})
+        for path in ("/pictures/old/small", f"/pictures/../../{now - 1}/pictures/old/small", "/pictures/a/other"):
+            status, _, headers = await get(port, path)
+            assert (status, headers["Cache-Control"]) == (404, ["no-store"])
+        assert (await get(port, "/cart"))[1] != b"x"
+        assert (await get(port, "/style-0123456789ab.css"))[2]["Cache-Control"] == ["no-store"]
+
+
+@needs_caddy
+@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it mounts a file system")
+async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tmp_path: Path) -> None:
+    if subprocess.run(["unshare", "--mount", "true"]).returncode:
+        pytest.skip("root may not mount here")
+    keys = write(tmp_path / "keys", {"small": "secret"})
+    (files := tmp_path / "files").mkdir()
+    options = re.findall(r"^Options=(.*),uid=", _MOUNT.read_text(), re.M)[0]
+    now = int(time.time()) // PERIOD_S
+    plant = f"""
+        mount -t tmpfs -o {options} tmpfs {files}
+        for period in {now} {now + 1}; do
+            mkdir -p {files}/$period/pictures/file {files}/$period/pictures/plain && cd {files}/$period/pictures
+            ln -s {keys}/small file/small; ln -s {keys} folder; ln {keys}/small file/large || true
+            printf image > plain/small
+        done
+        exec "$@"
+    """
+    async with caddy(pages, files, "unshare", "--mount", "sh", "-ec", plant, "sh") as port:
+        assert (await get(port, "/pictures/plain/small"))[1] == b"image"
+        for name in ("file/small", "file/large", "folder/small"):
+            status, body, headers = await get(port, f"/pictures/{name}")
+            assert (status >= 400, b"secret" in body, "public" in str(headers)) == (True, False, False)
+
+
+async def test_only_public_files_are_copied_and_none_outlives_its_period_or_a_restart(
+    pages: Pages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert shared_pages._FILE_TTL_S + PERIOD_S < 300
+    clock = SimpleNamespace(time=lambda: 1_900_000_099)
+    monkeypatch.setattr(proxy_files, "time", clock)
+    files = write(tmp_path / "files", {"19000000/pictures/restored/small": "", "not-ours": ""})
+    await pages.serve(file_cache=files)
+    image, style = await public_paths(pages)
+    for path in (image, style, "/pictures/none/small", "/style-0123456789ab.css", "/robots.txt", "/cart"):
+        await get(pages.server.port, path)
+    assert copies(files) == {"not-ours", f"19000000{image}", f"19000000{style}"}
+    clock.time = lambda: 1_900_000_100
+    await get(pages.server.port, style)
+    assert copies(files) == {"not-ours", f"19000001{style}"}
+
+    monkeypatch.setattr(proxy_files, "_write", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    for clock.time, attempts in ((lambda: 1_900_000_100, 1), (lambda: 1_900_000_200, 2)):
+        assert [(await get(pages.server.port, image))[0] for _ in range(2)] == [200, 200]
+        assert full.call_count == attempts
