@@ -57,6 +57,10 @@ _NEW_SETTINGS: Final = """\
 
 # The time zone of pages, emails and invoices. Without it, they use UTC.
 #SHOP_TIME_ZONE='Europe/Berlin'
+
+# On a server: the processes of the pages and of the order service. Without these, its cores and memory decide.
+#PAGES_PROCESSES='2'
+#ORDERS_PROCESSES='1'
 """
 
 

@@ -54,6 +54,7 @@ from services.admin.own_shop.folder import (
     refuse_lost_store,
     set_setting,
 )
+from services.admin.own_shop.sizing import process_count
 from services.admin.rights import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup
@@ -336,14 +337,15 @@ def _prepare_folder(backups: str) -> None:
 
 
 def environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Return the variables of each service, so that none gets the secrets of another."""
+    """Return the variables of each service, so that none gets the secrets of another. Raises `kvstore.StartupError`."""
     found: dict[str, dict[str, str]] = {service: {} for service in _SERVICES}
     for name, value in variables.items():
         for service in next(readers for prefixes, readers in _READERS.items() if name.startswith(prefixes)):
             found[service][name] = value
     credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
     found["users"]["OPTIONS"] = f"--erased-list erased-accounts {credit}"
-    found["pages"]["OPTIONS"] = f"--public-url {variables['SHOP_URL']}"
+    found["pages"]["OPTIONS"] = f"--public-url {variables['SHOP_URL']} --workers {process_count('pages', variables)}"
+    found["orders"]["OPTIONS"] = f"--workers {process_count('orders', variables)} {variables.get('OPTIONS', '')}"
     return found
 
 

@@ -1,0 +1,45 @@
+"""Chooses how many processes of the pages and of the order service run on one machine."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import kvstore
+from services.shared.serving.serve import WORKERS_MAX
+
+# The pages need about half of the CPU time of a visit, and the order service up to a third of that of a purchase.
+_CORES_PER_PROCESS: Final = {"pages": 2, "orders": 3}
+# A core counts only if it has this much memory, because each process has its own caches or search index.
+_BYTES_PER_CORE: Final = 2**30
+# The limits of a container, and those of all its services.
+_CGROUPS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/system.slice"))
+_LIMITS: Final = ("cpu.max", "cpuset.cpus.effective", "memory.max")
+
+
+def process_count(service: str, settings: Mapping[str, str]) -> int:
+    """Return the setting PAGES_PROCESSES or ORDERS_PROCESSES, or else the number that suits this machine. Raises
+    `kvstore.StartupError` if the setting is not valid."""
+    name = f"{service.upper()}_PROCESSES"
+    if name not in settings:
+        return max(1, min(round(_usable_cores() / _CORES_PER_PROCESS[service]), WORKERS_MAX))
+    if settings[name] not in map(str, range(1, WORKERS_MAX + 1)):
+        raise kvstore.StartupError(f"{name} must be a number from 1 to {WORKERS_MAX}: correct it, or remove it")
+    return int(settings[name])
+
+
+def _usable_cores() -> int:
+    cores, memory_bytes = os.cpu_count() or 1, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for file in (one for group in _CGROUPS for name in _LIMITS for one in group.glob(name)):
+        match file.name, file.read_text().split():
+            case "cpu.max", [quota_us, period_us] if quota_us != "max":
+                cores = min(cores, math.ceil(int(quota_us) / int(period_us)))
+            case "cpuset.cpus.effective", [numbers]:  # such as 0-3,8
+                ranges = [one.split("-") for one in numbers.split(",")]
+                cores = min(cores, sum(int(one[-1]) - int(one[0]) + 1 for one in ranges))
+            case "memory.max", [limit_bytes] if limit_bytes != "max":
+                memory_bytes = min(memory_bytes, int(limit_bytes))
+    return min(cores, round(memory_bytes / _BYTES_PER_CORE))

@@ -1,0 +1,52 @@
+"""The installer gives the services as many processes as the machine can run, or as the owner has set."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.admin.own_shop import sizing
+from services.admin.own_shop.server import environments
+from tests.services.pages.test_overlay import write
+
+
+def options(**settings: str) -> tuple[str, str]:
+    found = environments({"SHOP_URL": "https://a.example", **settings})
+    return found["pages"]["OPTIONS"].removeprefix("--public-url https://a.example "), found["orders"]["OPTIONS"].strip()
+
+
+@pytest.mark.parametrize(
+    ("cores", "memory_gib", "limits", "pages", "orders"),
+    [
+        (1, 0.4, {}, 1, 1),
+        (2, 3.8, {}, 1, 1),
+        (8, 15.6, {"cpu.max": "max 100000\n", "memory.max": "max\n"}, 4, 3),
+        (8, 1.9, {}, 1, 1),
+        (64, 256, {"cpu.max": "350000 100000\n"}, 2, 1),
+        (64, 256, {"cpu.max": "max 100000\n", "slice/memory.max": f"{6 * 2**30}\n"}, 3, 2),
+        (64, 256, {"cpuset.cpus.effective": "0-4,8\n"}, 3, 2),
+        (256, 1024, {}, 64, 64),
+    ],
+)
+def test_the_machine_decides_by_default(
+    cores: int, memory_gib: float, limits: dict[str, str], pages: int, orders: int,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+) -> None:  # fmt: skip
+    monkeypatch.setattr(os, "cpu_count", lambda: cores)
+    monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": int(memory_gib * 2**18), "SC_PAGE_SIZE": 4096}.get)
+    monkeypatch.setattr(sizing, "_CGROUPS", (write(tmp_path, limits), tmp_path / "slice"))
+    assert options() == (f"--workers {pages}", f"--workers {orders}")
+
+
+def test_the_owner_can_choose_and_keeps_other_options() -> None:
+    chosen = options(PAGES_PROCESSES="7", ORDERS_PROCESSES="5", OPTIONS="--log-level debug")
+    assert chosen == ("--workers 7", "--workers 5 --log-level debug")
+
+
+@pytest.mark.parametrize("value", ["0", "65", "two", "2 --insecure", "²"])
+def test_a_wrong_number_is_refused(value: str) -> None:
+    with pytest.raises(kvstore.StartupError, match="PAGES_PROCESSES must be a number from 1 to 64"):
+        options(PAGES_PROCESSES=value)
