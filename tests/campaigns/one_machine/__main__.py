@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from services.pages.proxy_files import PERIOD_S
 from tests.campaigns.one_machine.machine import HOST, Machine, empty_system, own_network, shell
 from tests.campaigns.one_machine.visitors import BANK, ORDERS, OWNER, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
@@ -33,6 +34,8 @@ BANK_TRANSFER_INSTRUCTIONS={shlex.quote(BANK)}
 PAYMENT_PROVIDERS='bank_transfer stripe store_credit'
 STRIPE_API_KEY=sk_test_1
 STRIPE_WEBHOOK_SECRETS=whsec_1
+PAGES_PROCESSES=2
+ORDERS_PROCESSES=2
 """
 # The command of `make shop`, without the minutes for a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
@@ -99,7 +102,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
 def make_mistakes(machine: Machine, visitors: Visitors) -> None:
     processes = "systemctl show -p MainPID " + " ".join(_UNITS)
     before = machine.run(processes)
-    for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS"):
+    for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS", "PAGES_PROCESSES"):
         machine.run("sudo tee -a my-shop/settings.env", f"{name}=wrong\n")
         assert name in machine.run(INSTALL, fails=True)
         machine.run("sudo sed -i /=wrong/d my-shop/settings.env")
@@ -119,6 +122,18 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     for name in _SERVICES:
         for path in ("/srv/shop/settings.env", "/etc/kvstore/users.env"):
             assert "denied" in machine.run(f"sudo -u shop-{name} cat {path}", fails=True)
+    sheet = re.findall(r"/style-\w+\.css", visitors.call("GET", "/"))[0]
+
+    def is_served_by_caddy() -> bool:
+        with visitors.send("GET", sheet) as response:
+            return response.status == 200 and "X-Request-Id" not in response.headers
+
+    block_until(is_served_by_caddy)
+    key = "/var/lib/caddy/.local/share/caddy/pki/authorities/local/root.key"
+    for period in (now := int(time.time()) // PERIOD_S, now + 1):
+        folder = f"/run/shop/files/{period}/pictures/key"
+        machine.run(f"sudo -u shop-pages sh -c 'mkdir -p {folder} && ln -s {key} {folder}/small'")
+    assert visitors.status("GET", "/pictures/key/small") >= 400
     machine.run("sudo systemctl stop kvstore-shop-pages")
     assert visitors.status("GET", "/?token=hush", "hush", Referer="/?token=hush") == 502
     machine.run("sudo systemctl start kvstore-shop-pages")
