@@ -37,7 +37,7 @@ help:
 	@echo
 	@echo "Debian packages (these ask for root)"
 	@echo "  make browser-deps     install Chromium, for the tests in the browser"
-	@echo "  make bench-deps       install the peers of the benchmarks: etcd, nginx, PostgreSQL, Redis, wrk; and django-oscar into .venv"
+	@echo "  make bench-deps       install the peers of the benchmarks: Caddy, etcd, PostgreSQL, Redis, wrk; and django-oscar into .venv"
 
 # Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
 # The pip that comes with Python 3.11 needs twice as long as the one of constraints.txt. So that one is installed first.
@@ -176,7 +176,7 @@ bench: $(VENV)/installed-to-test
 	@echo "python -m bench $(BENCH)"
 	@$(BIN)/python -m bench $(BENCH)
 
-BENCH_PACKAGES := etcd-server etcd-client gcc libc6-dev nginx-light postgresql redis-server redis-tools wrk
+BENCH_PACKAGES := caddy etcd-server etcd-client gcc libc6-dev postgresql redis-server redis-tools wrk
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 define apt_install
 	@echo "Installing $(1)"

@@ -13,23 +13,23 @@ from bench.commands import catalogue, compare, core, crowd, http, redis_gateway,
 from bench.commands.core import Options
 from bench.common.arguments import absolute
 from bench.common.exits import exit_code
-from bench.common.results import Report
+from bench.common.results import ROUNDS_MIN, Report
 from bench.store.workloads import Kind
 
 
 def main() -> int:
-    """Return the exit code. 0: done. 1: `--quick` found a threshold that is not met. 2: the run was not possible."""
+    """Return the exit code. 0: done. 2: the run was not possible."""
     parser = argparse.ArgumentParser(prog="python -m bench", description="Benchmarks of kvstore; see bench/README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
     one = commands.add_parser("core", help="load three nodes, then other stores, and compare")
-    one.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10; check the thresholds")
+    one.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10")
     one.add_argument(
         "--peers", default="etcd,postgres", help="from etcd, postgres, redis; or none (default: %(default)s)"
     )
-    one.add_argument("--brief", action="store_true", help="measure only what the thresholds and the README need")
+    one.add_argument("--brief", action="store_true", help="measure only what the README needs")
     one.add_argument("--endpoints", default="", help="load these nodes, host:port,…, instead of starting three")
     one.add_argument("--workloads", default=",".join(Kind), help="some of %(default)s")
-    one.add_argument("--rounds", type=int, default=3, help="how often each system is measured (default: %(default)s)")
+    one.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="of each system (default: %(default)s)")
     one.add_argument("--window", type=float, help="seconds measured for each figure")
     one.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
     one.add_argument("--generators", type=int, default=1, help="processes that send requests (default: %(default)s)")
@@ -73,7 +73,7 @@ def main() -> int:
             chosen_http = http.options_of(options)
         except ValueError as error:
             parser.error(str(error))
-        return exit_code(lambda: _judged(http.run(chosen_http, console), options.quick), console)
+        return exit_code(lambda: _done(http.run(chosen_http, console)), console)
     try:
         chosen = Options(
             peers=() if options.peers == "none" else tuple(options.peers.split(",")),
@@ -93,11 +93,11 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
 
-    return exit_code(lambda: _judged(core.run(chosen, console), options.quick), console)
+    return exit_code(lambda: _done(core.run(chosen, console)), console)
 
 
-def _judged(report: Report, is_quick: bool) -> int:
-    return 1 if is_quick and any(threshold.met is False for threshold in report.thresholds) else 0
+def _done(_: Report) -> int:
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
 """`python -m bench core`: kvstore and other stores on one machine in one run, one store at a time.
 
-Each round starts every store anew. The first round measures everything. The other rounds measure only what the
-thresholds and the README's table need. These use the medians over all rounds. So it does not matter if the machine was
-busy for a moment.
+Each round starts every store anew, and every second round reverses their order. The first round measures everything.
+The other rounds measure only what the README's table needs, which shows the median and the range of all rounds.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from bench.commands import report
 from bench.common import machine
 from bench.common.cluster import MeasuredCluster, leader_of, prepare
 from bench.common.processes import run_tool
-from bench.common.results import BenchError, Measurement, Report, write_json
+from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations, Peer
 from bench.peers.postgres import Postgres
@@ -37,7 +36,7 @@ from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
-# Every round measures these for kvstore, because the thresholds and the README need them.
+# Every round measures these for kvstore, because the README and the docs need them.
 _EVERY_ROUND = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
@@ -58,7 +57,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
     peers: tuple[str, ...]
     endpoints: tuple[str, ...] = ()
-    rounds: int = 3
+    rounds: int = ROUNDS_MIN
     is_brief: bool = False
     window_s: float = 10.0
     warmup_s: float = 2.0
@@ -91,7 +90,6 @@ def run(options: Options, console: Console) -> Report:
         warmup_s=options.warmup_s,
         generator_ceiling=ceiling,
         measurements=measurements,
-        thresholds=report.thresholds(measurements),
     )
     report.show(result, console)
     write_json(options.json, result, console)
@@ -136,20 +134,23 @@ class _Runner:
         repeated = [point for point in _EVERY_ROUND if point.kind in self._options.kinds]
         for turn in range(self._options.rounds):
             everything = turn == 0 and not self._options.is_brief
-            for one in self._ours(turn, matrix if everything else repeated):
-                yield self._shown(turn, one)
-            for name, peer in self._peers.items():
-                directory = self._scratch / f"{name}-{turn}"
-                directory.mkdir()
-                with ExitStack() as stack:
-                    stack.callback(peer.stop)
-                    peer.start(directory)
-                    for one in peer.measure(everything):
-                        yield self._shown(turn, one)
+            stores = [self._ours(turn, matrix if everything else repeated)]
+            stores += [self._peer(turn, name, everything) for name in self._peers]
+            for store in reversed(stores) if turn % 2 else stores:
+                for one in store:
+                    yield self._shown(turn, one)
+
+    def _peer(self, turn: int, name: str, everything: bool) -> Iterator[Measurement]:
+        peer, directory = self._peers[name], self._scratch / f"{name}-{turn}"
+        directory.mkdir()
+        with ExitStack() as stack:
+            stack.callback(peer.stop)
+            peer.start(directory)
+            yield from peer.measure(everything)
 
     def _ours(self, turn: int, points: Sequence[Point]) -> Iterator[Measurement]:
         records = workloads.preparation(self._options.keys)
-        if given := ",".join(self._options.endpoints):  # thresholds apply only to nodes that were started here
+        if given := ",".join(self._options.endpoints):
             prepare(given, records)
             leader = wait_until("a leader", lambda: leader_of(given))
             for point in points:

@@ -12,15 +12,21 @@ function setup(thread)
   threads[#threads + 1] = thread
 end
 
+-- wrk cannot choose its source address, so it names one for each customer, as a proxy does.
+local function common(token)
+  return "Host: " .. wrk.headers["Host"] .. "\r\nAuthorization: Bearer " .. token
+    .. string.format("\r\nX-Forwarded-For: 127.1.%d.%d", math.floor(#heads / 256), #heads % 256)
+end
+
 local function order(token, sku)
   local body = string.format('{"lines":[{"sku":"%s","quantity":1}]}', sku)
   tail = "\r\n\r\n" .. body
-  return "POST /v1/orders HTTP/1.1\r\nHost: " .. wrk.headers["Host"] .. "\r\nAuthorization: Bearer " .. token
+  return "POST /v1/orders HTTP/1.1\r\n" .. common(token)
     .. "\r\nContent-Type: application/json\r\nContent-Length: " .. #body .. "\r\nIdempotency-Key: "
 end
 
 local function user(id, token)
-  return "GET /user/" .. id .. " HTTP/1.1\r\nHost: " .. wrk.headers["Host"] .. "\r\nAuthorization: Bearer " .. token
+  return "GET /user/" .. id .. " HTTP/1.1\r\n" .. common(token)
 end
 
 function init(args)

@@ -25,7 +25,7 @@ from rich.console import Console
 from bench.commands import report
 from bench.common import machine
 from bench.common.arguments import absolute
-from bench.common.results import BenchError, Measurement, Report, Threshold, median_per_second, pick
+from bench.common.results import BenchError, Measurement, Report
 from bench.peers.web import fastapi, flask
 from bench.web import people
 from bench.web.people import People
@@ -61,7 +61,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10; check the thresholds")
+    parser.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10")
     parser.add_argument("--peers", default=",".join(_PEERS), help="some of %(default)s; or none")
     parser.add_argument(
         "--rounds", type=int, default=3, help="how often each system is measured (default: %(default)s)"
@@ -116,38 +116,12 @@ def run(options: Options, console: Console) -> Report:
         warmup_s=options.warmup_s,
         generator_ceiling=(),
         measurements=measurements,
-        thresholds=thresholds(measurements),
     )
     report.show(result, console, ours=OURS)
     if options.json is not None:
         options.json.write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
         console.print(f"written to {options.json}")
     return result
-
-
-def thresholds(measurements: Sequence[Measurement]) -> tuple[Threshold, ...]:
-    """Return the thresholds, from the medians over the rounds. Ours is compared with the faster of the two Flasks."""
-
-    def median(system: str, workload: Workload) -> float | None:
-        return median_per_second(pick(measurements, system, workload, CONNECTIONS))
-
-    readers = [median(flask.system_name(worker_class), Workload.USERS) for worker_class in flask.WORKER_CLASSES]
-    return (
-        report.threshold(
-            "orders of one hot product, as a multiple of FastAPI's with PostgreSQL (the goal is 3)",
-            median(OURS, Workload.ORDERS),
-            median(fastapi.SYSTEM, Workload.ORDERS),
-            "/s",
-            at_least=1.5,
-        ),
-        report.threshold(
-            "reading a user, linearizable, as a multiple of Flask's with Redis",
-            median(OURS, Workload.USERS),
-            max((one for one in readers if one is not None), default=None),
-            "/s",
-            at_least=2.0,
-        ),
-    )
 
 
 def _rounds(

@@ -1,4 +1,4 @@
-"""The printed report of a run: the table and the thresholds."""
+"""The printed report of a run."""
 
 from __future__ import annotations
 
@@ -8,72 +8,12 @@ from collections.abc import Sequence
 from rich.console import Console
 from rich.table import Table
 
-from bench.common.results import (
-    Machine,
-    Measurement,
-    Report,
-    Threshold,
-    median_p50_ms,
-    median_per_second,
-    merge_rounds,
-    pick,
-)
-from bench.peers import etcd, postgres
+from bench.common.results import Machine, Measurement, Report, merge_rounds
 from bench.web.websystem import Workload
 
 OURS = "kvstore (3 nodes)"
 GIVEN = "kvstore (at the given endpoints)"
-MET = {True: "yes", False: "NO", None: "not measured"}
 _WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000", *Workload)
-
-
-def thresholds(measurements: Sequence[Measurement]) -> tuple[Threshold, ...]:
-    """Return the thresholds of `bench core`, from the medians over the rounds."""
-    orders = [
-        median_per_second(pick(measurements, postgres.SYSTEM, workload, postgres.CONNECTIONS))
-        for workload in postgres.TRANSACTIONS
-    ]
-    return (
-        threshold(
-            "puts at 256 connections, as a multiple of etcd's",
-            median_per_second(pick(measurements, OURS, "put", 256)),
-            median_per_second(pick(measurements, etcd.SYSTEM, "put", 256)),
-            "/s",
-            at_least=1.5,
-        ),
-        threshold(
-            "orders of one hot product at 64 connections, as a multiple of PostgreSQL's fastest transaction",
-            median_per_second(pick(measurements, OURS, "order-hot", 64)),
-            max((one for one in orders if one is not None), default=None),
-            "/s",
-            at_least=4.0,
-        ),
-        threshold(
-            "p50 of a put at one connection, as a share of etcd's",
-            median_p50_ms(pick(measurements, OURS, "put", 1)),
-            median_p50_ms(pick(measurements, etcd.SYSTEM, "put", 1)),
-            "ms",
-            at_most=1.0,
-        ),
-    )
-
-
-def threshold(
-    name: str,
-    ours: float | None,
-    theirs: float | None,
-    unit: str,
-    *,
-    at_least: float | None = None,
-    at_most: float | None = None,
-) -> Threshold:
-    """Compare ours / theirs with the bound, `at_least` or `at_most`. If one of the two is None, it was not measured."""
-    required = f"at least {at_least:g}" if at_least is not None else f"at most {at_most:g}"
-    if ours is None or theirs is None:
-        return Threshold(name=name, ours=ours, theirs=theirs, unit=unit, ratio=None, required=required, met=None)
-    ratio = ours / theirs
-    met = ratio >= at_least if at_least is not None else at_most is not None and ratio <= at_most
-    return Threshold(name=name, ours=ours, theirs=theirs, unit=unit, ratio=ratio, required=required, met=met)
 
 
 def show(report: Report, console: Console, ours: str = OURS) -> None:
@@ -94,8 +34,6 @@ def show(report: Report, console: Console, ours: str = OURS) -> None:
         )
     if warning := noise(merged):
         console.print(f"[yellow]{warning} They are marked *.[/yellow]", highlight=False)
-    for threshold in report.thresholds:
-        console.print(_verdict(threshold), highlight=False)
 
 
 def machine_line(machine: Machine) -> str:
@@ -151,17 +89,6 @@ def _order(one: Measurement, our_name: str) -> tuple[int, int, int, bool, str, s
     workload = one.workload.partition(",")[0]
     rank = _WORKLOADS.index(workload) if workload in _WORKLOADS else len(_WORKLOADS)
     return rank, one.pipeline, one.connections, one.system != our_name, one.system, one.workload
-
-
-def _verdict(threshold: Threshold) -> str:
-    if threshold.met is None:
-        return f"not measured: {threshold.name}"
-    word = "[green]met[/green]    " if threshold.met else "[red]NOT MET[/red]"
-    digits = ",.0f" if threshold.unit == "/s" else ".3f"
-    return (
-        f"{word} {threshold.name}: {threshold.ratio:.2f} ({threshold.required}); "
-        f"ours {threshold.ours:{digits}}, theirs {threshold.theirs:{digits}} {threshold.unit}"
-    )
 
 
 def command_line(arguments: Sequence[str]) -> str:

@@ -12,12 +12,12 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench.commands import core, http, report, sale, tables, tail, visit
+from bench.commands import core, http, sale, tables, tail, visit
 from bench.commands.tables import Summary
 from bench.common import markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.markdown import number
-from bench.common.results import merge_rounds, write_json
+from bench.common.results import ROUNDS_MIN, merge_rounds, write_json
 from tests.support.rig.cluster import ROOT
 
 _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
@@ -31,7 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, peers = parser.add_argument, (*_STORES, *_SERVICES, "oscar")
     add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
     add("--peers", type=some_of(peers), default=",".join(peers), help="some of %(default)s; or none")
-    add("--rounds", type=between(1, 100), help="how often each system is measured (default: 3; quick: 1)")
+    add("--rounds", type=between(1, 100), help="how often each system is measured (default: 5; quick: 1)")
     add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
     add("--seconds", type=between(1, 7200), help="length of the tail's steady phase (default: 120; quick: 20)")
     add("--replay", type=Path, metavar="FILE", help="also place the real orders of this file, with tax and documents")
@@ -42,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Write the report and return 0, even if a threshold is not met. Raises BenchError."""
+    """Write the report and return 0. Raises BenchError."""
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
         _measure(options, console)
@@ -65,7 +65,7 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
         file.unlink(missing_ok=True)  # otherwise a failure would leave the parts of two runs
     window_s = options.window or (2 if options.quick else 10)
     shared = {
-        "rounds": options.rounds or (1 if options.quick else 3),
+        "rounds": options.rounds or (1 if options.quick else ROUNDS_MIN),
         "window_s": window_s,
         "warmup_s": 1.0 if options.quick else 2.0,
         "scratch": options.scratch,
@@ -109,12 +109,6 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     yield "# Benchmark report"
     yield tables.overview(summary)
     yield "`bench/README.md` explains each figure."
-    thresholds = summary.store.thresholds + (summary.services.thresholds if summary.services else ())
-    thresholds += summary.long_run.thresholds if summary.long_run else ()
-    yield markdown.table(
-        ("threshold", "is", "required", "met"),
-        [(one.name, number(one.ratio), one.required, report.MET[one.met]) for one in thresholds],
-    )
     if summary.sales:
         yield f"## Paid sales\n\n{tables.sales(summary.sales)}"
     sections = [

@@ -15,7 +15,7 @@ from bench.commands import compare, http, report, sale, tail
 from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
-from bench.common.results import BenchError, Measurement, Report, median_p50_ms, median_per_second, merge_rounds, pick
+from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, pick
 from bench.peers import etcd
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
@@ -52,21 +52,20 @@ class Summary(Struct, kw_only=True):
 
 
 class _Row(Struct, frozen=True):
-    """A row of the README's table, or only of the table of costs. Of several `peers`, the best one counts."""
+    """A row of the README's table, or only of the table of costs."""
 
     name: str
     workload: str
     connections: int
-    peers: tuple[str, ...] = ()
     is_latency: bool = False
 
 
 # The README's table begins with the runs in these files, and goes on with the rows of the store.
 SHOPS = {"visit": "visits", "sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales"}
 _STORE_ROWS = (
-    _Row("linearizable get, 64 connections", "get", 64, (etcd.SYSTEM,)),
-    _Row("put, 256 connections", "put", 256, (etcd.SYSTEM,)),
-    _Row("put, 1 connection, p50", "put", 1, (etcd.SYSTEM,), is_latency=True),
+    _Row("linearizable get, 64 connections", "get", 64),
+    _Row("put, 256 connections", "put", 256),
+    _Row("put, 1 connection, p50", "put", 1, is_latency=True),
 )
 _COST_ROWS = (
     _Row("unpaid order of one hot product", Workload.ORDERS, http.CONNECTIONS),
@@ -108,7 +107,7 @@ def read(directory: Path) -> Summary:
 
 def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
     """Yield the page, the name and the text of each table whose figures were measured."""
-    yield "README.md", "figures", overview(summary)
+    yield "README.md", "figures", overview(summary, ROUNDS_MIN)
     yield "docs/store/performance.md", "costs", _costs(summary)
     if summary.sales:
         yield "docs/store/performance.md", "sales", sales(summary.sales)
@@ -117,7 +116,7 @@ def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
         yield "docs/operate/scale.md", "cores", f"{origin}\n\n{cores.describe(_first_shop(bare))}"
     if summary.long_run is not None:
         load = _wrapped(tail.load_line(summary.long_run))
-        yield "docs/store/performance.md", "tail", f"{load}\n\n{tail.verdicts(summary.long_run)}"
+        yield "docs/store/performance.md", "tail", f"{load}\n\n{tail.beside_etcd(summary.long_run)}"
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -130,18 +129,23 @@ def with_table(page: str, name: str, table: str) -> str:
     return f"{before}{begin}\n\n{table}\n\n{end}{after}"
 
 
-def overview(summary: Summary) -> str:
-    """Return the main figures in Markdown, with the machine that they come from."""
+def overview(summary: Summary, rounds_min: int = 1) -> str:
+    """Return the main figures in Markdown, with the machine that they come from. Raises BenchError if a ratio has fewer
+    than `rounds_min` rounds."""
     runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
     points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
     origin = (
         f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
-        f"Three nodes, fsync on. {report.noise([one for some in points for one in merge_rounds(some)])}"
+        "Three nodes, fsync on. A ratio is the median of alternating rounds, with the lowest and the highest. "
+        f"{report.noise([one for some in points for one in merge_rounds(some)])}"
     )
-    rows = [row for title, run in runs.items() for row in _shop_rows(title, run)]
+    rows = [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     for row in _STORE_ROWS:
-        if best := _best(summary, row, _OURS):
-            rows.append(_cells(f"store alone: {row.name}", best[0], _best(summary, row, row.peers), row.is_latency))
+        ours, theirs = (
+            pick(summary.measurements, one, row.workload, row.connections) for one in (report.OURS, etcd.SYSTEM)
+        )
+        if ours:
+            rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
     return f"{_wrapped(origin)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
@@ -199,37 +203,36 @@ def _first_shop(run: Comparison) -> list[Measurement]:
     return _of(run.measurements, run.measurements[0].system)
 
 
-def _shop_rows(name: str, run: Comparison) -> Iterator[tuple[str, str, str, str]]:
-    """Yield a row for each of our shops beside the fastest peer. A peer is a shop without a leader."""
-    rates = {one.system: median(map(_rate, _of(run.measurements, one.system))) for one in run.measurements}
-    peer = max(((rates[one.system], one.system) for one in run.measurements if not _leader_us(one)), default=None)
-    for system, rate in rates.items():
-        if system.startswith(sale.OURS):  # such as "ours, cache off"
-            label = f"**{name}{system.removeprefix(sale.OURS)}**: {run.switched_on}"
-            yield _cells(label, rate, peer)
-
-
-def _best(summary: Summary, row: _Row, systems: Sequence[str]) -> tuple[float, str] | None:
-    """Return the best figure of these systems and its system, or None if none was measured."""
-    middle = median_p50_ms if row.is_latency else median_per_second
-    found = [
-        (value, system)
-        for system in systems
-        if (value := middle(pick(summary.measurements, system, row.workload, row.connections)))
-    ]
-    return min(found, default=None) if row.is_latency else max(found, default=None)
+def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
+    """Yield a row for each of our shops, beside the fastest peer of the same variant, such as ", cache off". A peer is
+    a shop without a leader."""
+    shops = {one.system: _of(run.measurements, one.system) for one in run.measurements}
+    for system, ours in shops.items():
+        if system.startswith(sale.OURS):
+            variant = system.removeprefix(sale.OURS)
+            peers = [some for other, some in shops.items() if other.endswith(variant) and not _leader_us(some[0])]
+            fastest = max(peers, key=lambda some: median(map(_rate, some)), default=[])
+            yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, fastest, rounds_min)
 
 
 def _cells(
-    name: str, ours: float, peer: tuple[float, str] | None, is_latency: bool = False
+    name: str, ours: list[Measurement], theirs: list[Measurement], rounds_min: int, is_latency: bool = False
 ) -> tuple[str, str, str, str]:
+    """Return a row of the README's table. Each ratio compares two figures of the same round. Raises BenchError."""
     unit = " ms" if is_latency else "/s"
-    if peer is None:
-        return name, number(ours) + unit, "", ""
-    theirs, system = peer
-    speed = theirs / ours if is_latency else ours / theirs
-    verdict = f"{number(speed)} times as fast" if speed >= 1 else f"**{number(1 / speed)} times slower**"
-    return name, number(ours) + unit, f"{system}: {number(theirs)}{unit}", verdict
+    own, other = ([(one.p50_ms or 0.0) if is_latency else one.per_second for one in some] for some in (ours, theirs))
+    if not theirs:
+        return name, number(median(own)) + unit, "", ""
+    if len(theirs) < rounds_min:
+        raise BenchError(
+            f"'{name}' has {len(theirs)} rounds, too few to publish. Measure it with --rounds {rounds_min}"
+        )
+    speeds = [their / our if is_latency else our / their for our, their in zip(own, other, strict=True)]
+    if median(speeds) >= 1:
+        verdict = f"{compare.spread(speeds)} times as fast"
+    else:
+        verdict = f"**{compare.spread([1 / one for one in speeds])} times slower**"
+    return name, number(median(own)) + unit, f"{theirs[0].system}: {number(median(other))}{unit}", verdict
 
 
 def _wrapped(text: str) -> str:

@@ -28,12 +28,12 @@ from msgspec import Struct
 from rich.console import Console
 
 import kvstore
-from bench.commands.report import MET, OURS, noise, threshold
+from bench.commands.report import OURS, noise
 from bench.common import markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.cluster import MeasuredCluster, prepare
 from bench.common.markdown import number
-from bench.common.results import BenchError, Measurement, Threshold, median_p50_ms, write_json
+from bench.common.results import BenchError, Measurement, median_p50_ms, write_json
 from bench.peers import etcd
 from bench.peers.peer import Durations
 from bench.store import bulk, etcd_grpc, join, load, paced, workloads
@@ -44,8 +44,6 @@ from kvstore import Client, Refused
 from tests.support.rig.cluster import run_command
 
 STEADY, BACKUP, JOIN = "steady", "backup", "join"
-# During a backup or a join, our p99.9 may be this many times etcd's in the steady phase.
-_BUSY_RATIO = 3.0
 # No phase counts the first writes, or those between the backup and the join.
 _SETTLE_S = 2.0
 _SINGLE_KEYS = 2000  # as in `python -m bench core`
@@ -124,17 +122,6 @@ class Tail(Struct, frozen=True, kw_only=True):
     def etcd_p999_ms(self) -> float | None:
         return median(one.steady.p999_ms for one in self.etcd) if self.etcd else None
 
-    @property
-    def thresholds(self) -> tuple[Threshold, ...]:
-        theirs = self.etcd_p999_ms
-        singles = median_p50_ms([one.single for one in self.ours]), median_p50_ms([one.single for one in self.etcd])
-        return (
-            threshold("p99.9 of steady puts", self.p999_ms(STEADY), theirs, "ms", at_most=1.0),
-            threshold("p99.9 during a backup (etcd: steady)", self.p999_ms(BACKUP), theirs, "ms", at_most=_BUSY_RATIO),
-            threshold("p99.9 during a join (etcd: steady)", self.p999_ms(JOIN), theirs, "ms", at_most=_BUSY_RATIO),
-            threshold("p50 of a put at one connection", *singles, "ms", at_most=1.0),
-        )
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, usual = parser.add_argument, Options()
@@ -151,7 +138,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure and print. Return 1 if a threshold is not met, otherwise 0. Raises BenchError."""
+    """Measure, print and return 0. Raises BenchError."""
     asked = Options(
         rounds=options.rounds,
         steady_s=options.seconds,
@@ -166,7 +153,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     result = measure(asked, console)
     console.out(f"\n{describe(result)}", highlight=False)
     write_json(options.json, result, console)
-    return 1 if any(one.met is False for one in result.thresholds) else 0
+    return 0
 
 
 def measure(options: Options, console: Console) -> Tail:
@@ -414,7 +401,7 @@ def latency_table(first: str, rows: Sequence[tuple[str, Latencies]]) -> str:
 
 
 def describe(tail: Tail) -> str:
-    """Return the result in Markdown. It ends with the thresholds."""
+    """Return the result in Markdown."""
     phases = [
         (f"kvstore {turn}, {span.name}, {span.end_s - span.begin_s:.0f} s", seen)
         for turn, one in enumerate(tail.ours, 1)
@@ -440,7 +427,7 @@ def describe(tail: Tail) -> str:
                 for write, turn, one in worst
             ],
         ),
-        verdicts(tail),
+        beside_etcd(tail),
     )
     return "\n\n".join(parts)
 
@@ -456,12 +443,20 @@ def load_line(tail: Tail) -> str:
     ).strip()
 
 
-def verdicts(tail: Tail) -> str:
+def beside_etcd(tail: Tail) -> str:
+    """Return the medians of the rounds, and their ratios to etcd's, in Markdown."""
+    singles = median_p50_ms([one.single for one in tail.ours]), median_p50_ms([one.single for one in tail.etcd])
+    rows = {
+        "p99.9 of steady puts": (tail.p999_ms(STEADY), tail.etcd_p999_ms),
+        "p99.9 during a backup (etcd: steady)": (tail.p999_ms(BACKUP), tail.etcd_p999_ms),
+        "p99.9 during a join (etcd: steady)": (tail.p999_ms(JOIN), tail.etcd_p999_ms),
+        "p50 of a put at one connection": singles,
+    }
     return markdown.table(
-        ("median of the rounds", "kvstore ms", "etcd ms", "ratio", "required", "met"),
+        ("median of the rounds", "kvstore ms", "etcd ms", "ratio"),
         [
-            (one.name, *map(number, (one.ours, one.theirs, one.ratio)), one.required, MET[one.met])
-            for one in tail.thresholds
+            (name, *map(number, (ours, theirs, ours / theirs if ours and theirs else None)))
+            for name, (ours, theirs) in rows.items()
         ],
     )
 

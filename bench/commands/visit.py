@@ -22,7 +22,7 @@ from bench.peers.oscar import peer as oscar
 from bench.visit.measure import Run, measure
 
 _Say = Callable[[str], None]
-_CACHE: dict[str, dict[str, bool]] = {"on": {}, "off": {"has_cache": False}}
+_CACHE = {"on": True, "off": False}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -31,7 +31,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     # The seed's SKUs have five digits. Each visitor signs in before the run, which takes some 50 ms.
     add("--products", type=between(10, 99_999), default=usual.products, help="in the catalogue (default: %(default)s)")
     add("--visitors", type=between(1, 1000), default=usual.visitors, help="at a time (default: %(default)s)")
-    add("--cache", type=some_of(_CACHE), default="on", help="our page cache: on, off, or on,off (default: on)")
+    add("--cache", type=some_of(_CACHE), default="on", help="each shop's page cache: on (default), off, or on,off")
+    add("--without-file-cache", action="store_true", help="also measure our shop with images served by the pages")
     add("--peers", type=some_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
     add("--rounds", type=between(1, 100), default=1, help="how often each shop is measured (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
@@ -54,12 +55,20 @@ def run(options: argparse.Namespace, console: Console) -> int:
             switched_on=f"10 pages with images, {load.products:,} products; 3 % buy, with tax, invoice and emails",
             measurements=[],
         )
-        shops: dict[str, Callable[[_Say], Measurement]] = {
-            f"ours, cache {state}": partial(_ours, replace(load, **_CACHE[state]), scratch) for state in options.cache
-        }
+        runs = {f"cache {state}": replace(load, has_cache=_CACHE[state]) for state in options.cache}
+        shops: dict[str, Callable[[_Say], Measurement]] = {}
         if options.peers:
             say(oscar.DIFFERENCES)
-            shops[oscar.SYSTEM] = stack.enter_context(oscar.running(load, scratch / "oscar", partial(say, "Oscar:")))
+            caches = [one.has_cache for one in runs.values()]
+            peer = stack.enter_context(oscar.running(load, caches, scratch / "oscar", partial(say, "Oscar:")))
+        for variant, one_run in runs.items():
+            shops[f"ours, {variant}"] = partial(_ours, one_run, scratch)
+            if options.peers:
+                shops[f"{oscar.SYSTEM}, {variant}"] = partial(peer, one_run)
+            if options.without_file_cache:
+                shops[f"ours, {variant}, no file cache"] = partial(
+                    _ours, replace(one_run, has_file_cache=False), scratch
+                )
         for turn in range(options.rounds):
             for shop in reversed(shops) if turn % 2 else shops:
                 one = shops[shop](partial(say, f"round {turn + 1}, {shop}:"))

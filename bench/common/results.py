@@ -1,4 +1,4 @@
-"""The results of a run, as data. The table, the thresholds and the JSON file all use these types.
+"""The results of a run, as data. The tables and the JSON files all use these types.
 
 Latencies are in milliseconds, from the sender's point of view. CPU is in microseconds per operation. None means that
 the load's tool does not report the value.
@@ -14,6 +14,8 @@ from statistics import median
 import msgspec
 from msgspec import Struct
 from rich.console import Console
+
+ROUNDS_MIN = 5  # for a ratio in the README. etcd's throughput alone varies by half between runs
 
 
 class BenchError(Exception):
@@ -42,18 +44,6 @@ class Measurement(Struct, frozen=True, kw_only=True):
     others_cores: float | None = None
 
 
-class Threshold(Struct, frozen=True, kw_only=True):
-    """A promise that a run with peers checks. `met` is None if one side was not measured."""
-
-    name: str
-    ours: float | None
-    theirs: float | None
-    unit: str
-    ratio: float | None
-    required: str
-    met: bool | None
-
-
 class Machine(Struct, frozen=True, kw_only=True):
     cpu: str
     cores: int
@@ -73,7 +63,6 @@ class Report(Struct, frozen=True, kw_only=True):
     warmup_s: float
     generator_ceiling: tuple[Measurement, ...]
     measurements: tuple[Measurement, ...]
-    thresholds: tuple[Threshold, ...]
 
 
 def percentile(ordered: Sequence[int] | Sequence[float], share: float) -> float:

@@ -17,7 +17,7 @@ class Peer(Protocol):
         """Start the store, empty, with its data in `scratch`. Raises BenchError."""
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
-        """Load the store. Measure everything, or only what the thresholds and the README need. Raises BenchError."""
+        """Load the store. Measure everything, or only what the README needs. Raises BenchError."""
 
     def stop(self) -> None: ...
 

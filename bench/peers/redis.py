@@ -1,6 +1,6 @@
 """Redis: one node that syncs every write before it responds (appendfsync always), loaded by redis-benchmark.
 
-It is measured only for information, without a threshold: it is one node, written in C, and has no replicas to wait for.
+It is measured only for information: it is one node, written in C, and has no replicas to wait for.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Redis:
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
         if not everything:
-            return  # no threshold needs these figures
+            return  # the README does not need these figures
         for test, workload, connections, pipeline, per_second in _POINTS:
             yield self._load(test, workload, connections, pipeline, round(per_second * self._durations.window_s))
 

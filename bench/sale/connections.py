@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
+from ipaddress import IPv4Address
 from typing import cast
 
 from bench.common.results import BenchError
@@ -15,13 +16,19 @@ _CODE = re.compile(rb'"code": *"(\w+)"')
 _PAUSES_S = tuple(0.05 * 1.5**turn for turn in range(14))
 
 
+def client_address(number: int) -> str:
+    """Return the loopback address of a client, because the shop has a rate limit for each address."""
+    return str(IPv4Address("127.1.0.1") + number % 2**22)
+
+
 class Connections:
-    """At most `count` connections to a port of this machine. Requests wait for a free one, as they do in a proxy."""
+    """At most `count` connections to a port of this machine, each from its own address. Requests wait for a free one,
+    as they do in a proxy."""
 
     def __init__(self, port: int, count: int) -> None:
         self.repeated = Counter[str]()  # requests that were retried, by the code of the problem
         self._port = port
-        self._all = [Connection() for _ in range(count)]
+        self._all = [Connection(client_address(number)) for number in range(count)]
         self._free: asyncio.Queue[Connection] = asyncio.Queue()
         for connection in self._all:
             self._free.put_nowait(connection)
@@ -66,15 +73,18 @@ class Connections:
 
 
 class Connection(asyncio.Protocol):
-    """Has one request at a time. It reads only responses with a Content-Length."""
+    """Has one request at a time, from the address `source`. It reads only responses with a Content-Length."""
 
-    def __init__(self) -> None:
+    def __init__(self, source: str = "127.0.0.1") -> None:
+        self._source = source
         self.transport: asyncio.Transport | None = None
         self._received = b""
         self._answer: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
     async def open(self, port: int) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port)
+        await asyncio.get_running_loop().create_connection(
+            lambda: self, "127.0.0.1", port, local_addr=(self._source, 0)
+        )
 
     def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
         """Send a request, and return the status, the head and the body of its response. Raises ConnectionError."""

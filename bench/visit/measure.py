@@ -1,4 +1,4 @@
-"""One run: start the shop, let the visitors come, audit the shop, and stop it.
+"""One run: start the shop behind Caddy, let the visitors come, audit the shop, and stop it.
 
 The measurement begins with an idle shop. It ends when each visit is complete, and the last webhook, invoice and email
 are done. So no work can hide in a backlog.
@@ -7,32 +7,31 @@ are done. So no work can hide in a backlog.
 from __future__ import annotations
 
 import asyncio
+import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from ipaddress import IPv4Address
 from pathlib import Path
 
 import uvloop
 from msgspec import Struct
 
-from bench.common import machine
+from bench.common import machine, proxy
 from bench.common.results import BenchError, Measurement, percentile
 from bench.sale import measure as sale
-from bench.sale.connections import Connection, Connections
+from bench.sale.connections import Connection, Connections, client_address
 from bench.sale.system import Setup
 from bench.visit.browser import IMAGE, STYLESHEET, Browser
 from bench.visit.shop import ShopWithPages
 from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of, plan, visit
+from tests.support.rig.cluster import free_ports
 
 WORKLOAD = "visits"
 VISITORS = 32  # they never pause, so a few keep all processes busy. More only wait longer
 _HANGS_S = 120.0  # a visit takes a few seconds, and the work after the last one less
 _TICK_S = 0.02  # it adds less than 1 % to the shortest usual window
-_ADDRESSES = IPv4Address("198.18.0.1")  # reserved for benchmarks (RFC 2544)
-_NETWORKS = 512  # of 256 addresses each, in that range
 
 
 class Run(Struct, frozen=True, kw_only=True):
@@ -43,20 +42,27 @@ class Run(Struct, frozen=True, kw_only=True):
     warmup_s: float = 5.0
     window_s: float = 30.0
     visits_min: int = MIX
-    has_cache: bool = True
+    has_cache: bool = True  # of pages
+    has_file_cache: bool = True  # otherwise Caddy passes each request for an image to our pages
 
 
 def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measurement:
     """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
     something."""
     catalogue, begun_s = Catalogue(run.products), time.monotonic()
-    shop = ShopWithPages(catalogue, customers=run.visitors, has_cache=run.has_cache)
-    with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
+    with ExitStack() as stack:
+        files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
+        file_cache = files if run.has_file_cache else None
+        shop = ShopWithPages(catalogue, customers=run.visitors, has_cache=run.has_cache, file_cache=file_cache)
+        setup, provider = stack.enter_context(sale.running(shop, sale.Run(has_documents=True), (), directory))
+        (port,) = free_ports(1)
+        caddy = stack.enter_context(proxy.running(directory, port, {"pages": shop.port}, {"SHOP_FILES": str(files)}))
         say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
-        load = Load(run, catalogue, [shop.port], say)
+        load = Load(run, catalogue, [port], say)
 
         def cpu_seconds() -> dict[str, float]:
-            return {**shop.cpu_seconds(), "provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
+            others = {"proxy": machine.cpu_seconds([caddy.pid]), "provider": machine.cpu_seconds([provider.pid])}
+            return {**shop.cpu_seconds(), **others, "load": time.process_time()}
 
         try:
             measured = uvloop.run(load.run(cpu_seconds, partial(until_idle, shop, setup, provider.port)))
@@ -91,27 +97,23 @@ class Load:
     ) -> None:
         self.sales, self._shop = 0, shop
         self._run, self._catalogue, self._ports, self._say = run, catalogue, ports, say
-        self._connections = [Connection() for _ in range(run.visitors)]
-        # Each connection has the cookies of one account, so no two visits use an account at the same time.
+        # Each place has the cookies of one account, so no two visits use an account at the same time.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
         self._latencies = defaultdict[str, list[float]](list)
 
     async def run(
         self, cpu_seconds: Callable[[], dict[str, float]], until_idle: Callable[[], Awaitable[None]]
     ) -> Measurement:
-        try:
-            for place, cookies in enumerate(self._accounts):
-                await _in_time("a sign-in", self._shop.sign_in(self._browser(place, place, cookies), email_of(place)))
-            # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
-            await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
-            await _in_time("the work after the visits", until_idle())
-            self._latencies.clear()
-            before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
-            visits = await self._visits(0, self._run.window_s, self._run.visits_min)
-            await _in_time("the work after the visits", until_idle())
-        finally:
-            for connection in self._connections:
-                connection.close()
+        for place, cookies in enumerate(self._accounts):
+            with self._browser(place, place, cookies) as browser:
+                await _in_time("a sign-in", self._shop.sign_in(browser, email_of(place)))
+        # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
+        await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
+        await _in_time("the work after the visits", until_idle())
+        self._latencies.clear()
+        before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+        visits = await self._visits(0, self._run.window_s, self._run.visits_min)
+        await _in_time("the work after the visits", until_idle())
         used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
         busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - begun_s
         kinds = {kind: sorted(some) for kind, some in self._latencies.items()}
@@ -144,8 +146,8 @@ class Load:
             nonlocal count
             while count < count_min or time.monotonic() < end_s:
                 kind, count = plan(first + count), count + 1
-                browser = self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {})
-                await _in_time("a visit", visit(browser, self._shop, self._catalogue, kind))
+                with self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {}) as browser:
+                    await _in_time("a visit", visit(browser, self._shop, self._catalogue, kind))
                 self.sales += kind.buys
 
         try:
@@ -156,9 +158,12 @@ class Load:
             raise failures.exceptions[0] from None  # the other visits were cancelled
         return count
 
-    def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Browser:
-        address, port = _ADDRESSES + 256 * (number % _NETWORKS), self._ports[place % len(self._ports)]
-        return Browser(self._connections[place], port, str(address), cookies, self._latencies)
+    @contextmanager
+    def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
+        """Yield a browser with a new connection from an address of its own."""
+        address, port = client_address(number), self._ports[place % len(self._ports)]
+        with closing(Connection(address)) as connection:
+            yield Browser(connection, port, address, cookies, self._latencies)
 
 
 async def _in_time(what: str, work: Awaitable[None]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import kvstore
 from bench.sale.shop import ADMIN, OurShop
@@ -12,16 +13,19 @@ from services.admin.access_keys import give_access
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import ServiceProcess
 
-# The load is the proxy of the pages, and the pages are the proxy of the services. So limits count for each visitor.
+# Caddy is the proxy of the pages, and the pages are the proxy of the services. So limits count for each visitor.
 _BEHIND_A_PROXY = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 
 
 class ShopWithPages(OurShop):
-    """The pages listen on `port`. The first `customers` accounts of the seed exist."""
+    """The pages listen on `port`. The first `customers` accounts of the seed exist. If there is a
+    `file_cache`, the pages copy their images into that directory."""
 
-    def __init__(self, catalogue: Catalogue, customers: int, *, has_cache: bool = True) -> None:
+    def __init__(
+        self, catalogue: Catalogue, customers: int, *, has_cache: bool = True, file_cache: Path | None = None
+    ) -> None:
         super().__init__()
-        self.port = 0
+        self.port, self._file_cache = 0, file_cache
         self._catalogue, self._customers, self._has_cache = catalogue, customers, has_cache
 
     def _open(self, is_new: bool) -> None:
@@ -39,6 +43,7 @@ class ShopWithPages(OurShop):
             to_users,
             "--extension=bench.visit.card:open_extension",
             "--cache" if self._has_cache else "--no-cache",
+            *([f"--file-cache={self._file_cache}"] if self._file_cache else []),
         )
         for name, port, options in (("users", users_port, ()), ("pages", self.port, of_pages)):
             arguments = (*_BEHIND_A_PROXY, to_orders, *options)

@@ -75,6 +75,7 @@ class OurService:
         asyncio.run(self._write_records(people))
         name = _SERVICES[self.workload]
         options = [f"--workers={PROCESSES}", "--no-access-log", "--customer-kib-per-day=0"]  # few customers order much
+        options.append("--trusted-proxy=127.0.0.1")  # wrk names the customers' addresses
         if self.workload is Workload.ORDERS:
             options.append("--users-url=")  # no user service runs
         self._shop = Shop({name: cluster}, directory=scratch)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from bench.commands import tables
+from bench.commands.compare import Comparison
 from bench.commands.http import CONNECTIONS, check_taken
-from bench.common.results import BenchError
+from bench.common.results import ROUNDS_MIN, BenchError, Measurement
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
 
@@ -29,3 +33,23 @@ def test_a_clean_audit_is_not_enough_if_an_order_is_unpaid_or_work_is_left(wrong
     check(right)
     with pytest.raises(BenchError, match="the buyers saw 50 sales"):
         check(right | wrong)
+
+
+def test_a_published_ratio_compares_like_with_like_in_five_rounds_and_has_its_range() -> None:
+    def ratios(rounds: int) -> list[str]:
+        rates = {"ours, cache on": [80, 90, 100, 110, 60], "peer, cache on": [10, 10, 10, 10, 5]}
+        rates |= {"ours, cache off": [2] * 5, "peer, cache off": [4, 4, 4, 1, 6]}
+        measured = [
+            Measurement(
+                system=system, workload="", connections=1, seconds=1, operations=1, per_second=rate,
+                cpu_us_per_op={"leader": 1} if system.startswith("ours") else {},
+            )
+            for system, some in rates.items()
+            for rate in some[:rounds]
+        ]  # fmt: skip
+        run = Comparison(machine=Mock(), command="", measurements=measured)
+        return [row[3] for row in tables._shop_rows("visits", run, ROUNDS_MIN)]
+
+    assert ratios(5) == ["10.0 (8.00 to 12.0) times as fast", "**2.00 (0.50 to 3.00) times slower**"]
+    with pytest.raises(BenchError, match="--rounds 5"):
+        ratios(4)

@@ -85,7 +85,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
         "core",
         pytest.param("http", marks=needs("wrk")),
         "sale",
-        "visit",
+        pytest.param("visit", marks=needs("caddy")),
         pytest.param("scale-out", marks=needs_cgroups()),
         pytest.param("compare", marks=pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")),
     ],
@@ -113,7 +113,6 @@ def test_tail_measures_latency_in_each_phase(results: Results) -> None:
 
 @needs("cc", "redis-server", "redis-cli")
 def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
-    # Not SET, because its exit code depends on the throughput.
     output = bench(tmp_path, "redis --tests incr --connections 4 --rounds 1 --window 0.5")
     assert len(re.findall(r" [1-9][\d,]*/s ", output)) == 2, output
 
@@ -132,6 +131,7 @@ def test_micro_times_a_function(tmp_path: Path) -> None:
     assert timed["stats"]["ops"] > 0
 
 
+@needs("caddy")
 def test_report_presents_the_results_of_other_commands(results: Results, tmp_path: Path) -> None:
     # Without `--from-json`, it would repeat these commands at sizes that take several minutes.
     for command, name in {"core": "core", "visit": "visit", "sale": "sale-whole", "tail": "tail"}.items():

@@ -9,7 +9,7 @@ import secrets
 import smtplib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -27,29 +27,34 @@ from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, em
 from bench.web.websystem import STOCK
 from demo.seed.load import seed_image, wanted_images
 from demo.seed.products import SeedProduct
+from services.pages.visitor.visit import SHARED_TTL_S
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python
 
 SYSTEM = "django-oscar + PostgreSQL (1 node)"
 DIFFERENCES = (
     "Oscar has the same products, images and visitors. Its buyers do not pay, and its orders have no tax, no invoice "
-    "and one email. Its lists and its search come from PostgreSQL, not from Solr, and have no facets. It caches no "
-    "whole pages. bench/README.md has the details."
+    "and one email. Its lists and its search come from PostgreSQL, not from Solr, and have no facets. It caches "
+    "product tiles, and with the cache on also pages for anonymous visitors. bench/README.md has the details."
 )
 _SITE = "bench.peers.oscar.site"
 _WORKERS = 2 * len(os.sched_getaffinity(0)) + 1  # as gunicorn's docs advise
 _FILL_S = 1800.0  # the largest catalogue takes minutes
 _IDS_EACH = 100  # for a product and its variants, of which the seed has at most nine
-_NGINX = """daemon off; master_process off; pid nginx.pid; events { worker_connections 4096; }
-http {
-    access_log off; sendfile on; keepalive_requests 1000000; types { text/css css; image/jpeg jpg; image/png png; }
-    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
-    server {
-        listen 127.0.0.1:%d;
-        location ~ ^/(static|media)/ { root files; expires 1y; }
-        location / { proxy_pass http://127.0.0.1:%d; proxy_set_header Host $http_host; proxy_buffers 64 8k; }
+_CADDYFILE = """{
+    admin off
+    default_bind 127.0.0.1
+}
+http://127.0.0.1:%d {
+    @files path /static/* /media/*
+    handle @files {
+        root * files
+        header Cache-Control "public, max-age=31536000, immutable"
+        file_server
     }
-}"""
+    reverse_proxy 127.0.0.1:%d
+}
+"""
 # Each order has one unit. So each of these counts must be the number of orders.
 _COUNTS = {
     "orders with an address": "SELECT count(shipping_address_id) FROM order_order",
@@ -61,35 +66,44 @@ _Say = Callable[[str], None]
 
 
 @contextmanager
-def running(run: Run, directory: Path, say: _Say) -> Iterator[Callable[[_Say], Measurement]]:
+def running(
+    run: Run, caches: Iterable[bool], directory: Path, say: _Say
+) -> Iterator[Callable[[Run, _Say], Measurement]]:
     """Start the shop, and yield a function that measures one round. Both raise BenchError, also if an order is missing.
 
-    It takes long to fill the shop, so all rounds use the same one. Between its rounds it is idle."""
+    It takes long to fill the shop, so all rounds use the same one. Between its rounds it is idle. It has a gunicorn and
+    a Caddy for each value of `Run.has_cache` in `caches`."""
     if find_spec("oscar") is None:
         raise BenchError("peer oscar is missing: django-oscar is not installed. Install the peers: make bench-deps")
-    nginx, database = require("oscar", "nginx", ["/usr/sbin"]), PostgresServer(["shared_buffers=512MB", "jit=off"])
-    catalogue, begun_s, (port, app_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(3)
+    caddy, redis = require("oscar", "caddy"), require("oscar", "redis-server")
+    database = PostgresServer(["shared_buffers=512MB", "jit=off"])
+    catalogue, begun_s, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
     variables = {
         "PYTHONPATH": str(ROOT),
         "DJANGO_SETTINGS_MODULE": f"{_SITE}.settings",
         "OSCAR_DIRECTORY": str(directory),
         "OSCAR_SECRET_KEY": secrets.token_urlsafe(48),
         "OSCAR_EMAIL_PORT": str(email_port),
+        "OSCAR_REDIS_URL": f"redis://127.0.0.1:{redis_port}",
+        **dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory)),  # for Caddy
     }
-    servers: dict[str, Process] = {}
+    shops: dict[bool, tuple[int, dict[str, Process]]] = {}  # the port and the servers, with and without the page cache
     sales = 0
 
-    def serve(role: str, its_port: int, *command: str) -> None:
-        servers[role] = Process(directory / f"{role}.log", command, environment=variables, directory=directory)
-        stack.callback(servers[role].start().stop)
-        servers[role].wait_for_port(its_port)
+    def serve(port: int, *command: str, **more: str) -> Process:
+        server = Process(directory / f"{port}.log", command, environment=variables | more, directory=directory)
+        stack.callback(server.start().stop)
+        server.wait_for_port(port)
+        return server
 
-    def cpu_seconds() -> dict[str, float]:
-        used = {role: machine.tree_seconds(server.pid) for role, server in servers.items()}
-        return {"database": database.cpu_seconds(), **used, "load": time.process_time()}
-
-    def measure(tell: _Say) -> Measurement:
+    def measure(run: Run, tell: _Say) -> Measurement:
         nonlocal sales
+        port, servers = shops[run.has_cache]
+
+        def cpu_seconds() -> dict[str, float]:
+            used = {role: machine.tree_seconds(server.pid) for role, server in servers.items()}
+            return {"database": database.cpu_seconds(), **used, "load": time.process_time()}
+
         load = Load(run, catalogue, [port], tell, _PAGES)
         try:
             measured = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no work follows a response
@@ -110,11 +124,17 @@ def running(run: Run, directory: Path, say: _Say) -> Iterator[Callable[[_Say], M
         database.start(directory / "postgres")
         fill = [sys.executable, "-m", f"{_SITE}.fill", str(_export(catalogue, run.visitors, directory))]
         run_tool(fill, environment=os.environ | variables, timeout_s=_FILL_S)
-        options = (f"--bind=127.0.0.1:{app_port}", f"--workers={_WORKERS}", "--preload", "--no-control-socket")
-        serve("gunicorn", app_port, *python("gunicorn", *options, f"{_SITE}.wsgi"))
-        (directory / "nginx.conf").write_text(_NGINX % (port, app_port))
-        serve("nginx", port, nginx, "-p", str(directory), "-c", "nginx.conf", "-e", "stderr")
-        serve("mail server", email_port, *python("bench.sale.mail_server", str(email_port)))
+        common = {
+            "redis": serve(redis_port, redis, "--port", str(redis_port), "--bind", "127.0.0.1", "--save", ""),
+            "mail server": serve(email_port, *python("bench.sale.mail_server", str(email_port))),
+        }
+        for has_cache in caches:
+            port, app_port = free_ports(2)
+            options = (f"--bind=127.0.0.1:{app_port}", f"--workers={_WORKERS}", "--preload", "--no-control-socket")
+            command, ttl_s = python("gunicorn", *options, f"{_SITE}.wsgi"), SHARED_TTL_S if has_cache else 0
+            gunicorn = serve(app_port, *command, OSCAR_PAGE_CACHE_SECONDS=str(ttl_s))
+            (directory / "Caddyfile").write_text(_CADDYFILE % (port, app_port))
+            shops[has_cache] = port, {"gunicorn": gunicorn, "proxy": serve(port, caddy, "run"), **common}
         say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
         yield measure
 

@@ -1,6 +1,7 @@
 """The settings that Oscar needs, and those that its docs and Django's advise for performance in production."""
 
 import os
+from pathlib import Path
 
 import oscar
 from oscar.defaults import *  # noqa: F403
@@ -19,6 +20,7 @@ MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
+    "bench.peers.oscar.site.caching.page_cache",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
     "oscar.apps.basket.middleware.BasketMiddleware",
@@ -32,14 +34,19 @@ _PROCESSORS = [
     "oscar.apps.checkout.context_processors.checkout",
     "oscar.apps.communication.notifications.context_processors.notifications",
     "oscar.core.context_processors.metadata",
+    "bench.peers.oscar.site.caching.token_placeholder",
 ]
 _ENGINE = "django.template.backends.django.DjangoTemplates"
-TEMPLATES = [{"BACKEND": _ENGINE, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
+_OURS = [Path(__file__).with_name("templates")]
+TEMPLATES = [{"BACKEND": _ENGINE, "DIRS": _OURS, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
 _DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": f"{_DIRECTORY}/postgres", "NAME": "postgres"}
 DATABASES = {"default": {**_DATABASE, "USER": "bench", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}}
 # A list reads the cache for each thumbnail and category, so memory is faster than a server. It holds all of them.
 _CACHE = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
-CACHES = {"default": {**_CACHE, "TIMEOUT": None}}
+# Pages and product tiles are expensive to make, so all workers share them.
+_SHARED = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": os.environ["OSCAR_REDIS_URL"]}
+CACHES = {"default": {**_CACHE, "TIMEOUT": None}, "pages": _SHARED, "template_fragments": _SHARED}
+PAGE_CACHE_SECONDS = int(os.environ.get("OSCAR_PAGE_CACHE_SECONDS", "0"))
 SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"  # as in our shop
 AUTHENTICATION_BACKENDS = ["oscar.apps.customer.auth_backends.EmailBackend"]
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]  # nobody signs in during the measurement
