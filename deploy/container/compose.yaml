@@ -176,6 +176,7 @@ services:
       - users:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
+      SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-}
     networks:
@@ -195,6 +196,7 @@ services:
       - orders:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
+      SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-}
       PAYMENT_PROVIDERS: bank_transfer store_credit
@@ -234,6 +236,7 @@ services:
       - pages:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/pages.pem
+      SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
     networks:
       default: {ipv4_address: 172.30.74.5}
     command: >

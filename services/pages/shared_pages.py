@@ -81,13 +81,17 @@ class SharedPages:
             is_cached = "public" in caching and (self._site.has_cache or "immutable" in caching)
             return Entry(file, len(file.body), Region.CANONICAL if is_cached else None)
 
+        is_real = True
         try:
             file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)
+            is_real = "public" in file.headers.get("Cache-Control", "")
         except Refusal as refusal:
-            if refusal.status == 404:  # real files are exempt from the rate limit, but invented ones are not
+            is_real = refusal.status != 404
+            raise
+        finally:
+            if not is_real:  # invented addresses are never cached, so they count against the rate limit
                 release_slot(request)
                 await self._room.enter(request, None)
-            raise
         return web.Response(body=file.body, headers=file.headers)
 
     async def _html(self, show: Show, names: Sequence[str], request: web.Request, language: str) -> SharedHtml:

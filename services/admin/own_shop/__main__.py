@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
 import socket
 import sys
@@ -37,6 +38,7 @@ from services.admin.rights import SHOP_BACKUP
 from services.admin.supervisor import supervise
 from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers
+from services.shared.http.client_addresses import Proxies
 from services.shared.http.cors import parse_origin
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private
@@ -120,6 +122,9 @@ def checked_variables() -> dict[str, str]:
     variables = dict(os.environ)
     for origin in variables.get("CORS_ORIGINS", "").split():
         parse_origin(origin)
+    Proxies(variables.get("SHOP_TRUSTED_PROXIES", "").split())
+    if not re.fullmatch("[0-9]{0,9}", variables.get("SHOP_RATE_LIMIT", "")):
+        raise kvstore.StartupError("SHOP_RATE_LIMIT must be a number of requests a minute, or 0 for no limit")
     check_payments(variables)
     return variables
 

@@ -61,6 +61,10 @@ _NEW_SETTINGS: Final = """\
 # On a server: the processes of the pages and of the order service. Without these, its cores and memory decide.
 #PAGES_PROCESSES='2'
 #ORDERS_PROCESSES='1'
+
+# The requests a minute that one address may send, or 0 for no limit. Behind a CDN, also list its networks.
+#SHOP_RATE_LIMIT='1200'
+#SHOP_TRUSTED_PROXIES='192.0.2.0/24 2001:db8::/32'
 """
 
 

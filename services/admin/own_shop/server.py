@@ -362,7 +362,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
         key = SHOP_BACKUP if name == "backup" else name
         of_process["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
     files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN.read_text().strip()}
-    files["caddy"] = {"SHOP_URL": settings["SHOP_URL"]}
+    files["caddy"] = {name: settings.get(name, "") for name in ("SHOP_URL", "SHOP_TRUSTED_PROXIES")}
     for name, of_process in files.items():
         lines = [f"# Each installation replaces this file. Edit {ON_SERVER / SETTINGS} instead.\n"]
         lines += ['{}="{}"\n'.format(one, re.sub(r'["\\]', r"\\\g<0>", value)) for one, value in of_process.items()]

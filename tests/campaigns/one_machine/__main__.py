@@ -36,6 +36,7 @@ STRIPE_API_KEY=sk_test_1
 STRIPE_WEBHOOK_SECRETS=whsec_1
 PAGES_PROCESSES=2
 ORDERS_PROCESSES=2
+SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
 # The command of `make shop`, without the minutes for a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
@@ -102,7 +103,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
 def make_mistakes(machine: Machine, visitors: Visitors) -> None:
     processes = "systemctl show -p MainPID " + " ".join(_UNITS)
     before = machine.run(processes)
-    for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS", "PAGES_PROCESSES"):
+    for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS", "PAGES_PROCESSES", "SHOP_RATE_LIMIT"):
         machine.run("sudo tee -a my-shop/settings.env", f"{name}=wrong\n")
         assert name in machine.run(INSTALL, fails=True)
         machine.run("sudo sed -i /=wrong/d my-shop/settings.env")
