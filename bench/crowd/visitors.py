@@ -11,13 +11,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
 from contextlib import closing
-from ipaddress import IPv4Address
 from urllib.parse import urlencode
 
 from msgspec import Struct
 
 from bench.common.results import BenchError
-from bench.sale.connections import Connection
+from bench.sale.connections import Connection, client_address
 from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, email_of, search_words
 
@@ -35,7 +34,7 @@ _NO_STOCK = re.compile(rb'class="badge">Sold out<|There are not enough units in 
 # Only these tags decide what a form sends. Parsing the others would be most of the generator's work.
 _CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Each visitor is a new client for the shop's limits, also in a later scenario.
-_sources = (IPv4Address("127.1.0.1") + number for number in itertools.count())
+_sources = map(client_address, itertools.count())
 
 
 class Habits(Struct, frozen=True):
@@ -68,18 +67,6 @@ class _Left(Exception):
     """The visitor leaves. The message is the outcome."""
 
 
-class _OwnAddress(Connection):
-    """A connection from a loopback address that no other visitor has."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.source = str(next(_sources))
-
-    async def open(self, port: int) -> None:
-        self._received = b""
-        await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port, local_addr=(self.source, 0))
-
-
 class Visitor(Browser):
     """One person, whose browser loads no images. A hammerer ignores `Retry-After`.
 
@@ -87,11 +74,11 @@ class Visitor(Browser):
     unexpected page, and `ended_s` is the time of leaving. `order_id` is 0 unless a confirmation was shown."""
 
     def __init__(self, port: int, habits: Habits, seen: Observations, *, is_hammerer: bool = False) -> None:
-        connection = _OwnAddress()
-        super().__init__(connection, port, connection.source, {}, defaultdict(list))
+        source = next(_sources)
+        super().__init__(Connection(source), port, source, {}, defaultdict(list))
         self.is_hammerer, self.has_waited, self.outcome, self.order_id = is_hammerer, False, "", 0
         self.begun_s = self.ended_s = time.monotonic()
-        self._habits, self._seen, self._mailbox = habits, seen, f"buyer-{connection.source}@example.com"
+        self._habits, self._seen, self._mailbox = habits, seen, f"buyer-{source}@example.com"
         self._number = len(seen.visitors)
         seen.visitors.append(self)
 

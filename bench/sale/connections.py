@@ -82,6 +82,7 @@ class Connection(asyncio.Protocol):
         self._answer: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
     async def open(self, port: int) -> None:
+        self._received = b""  # an earlier connection may have ended within a response
         await asyncio.get_running_loop().create_connection(
             lambda: self, "127.0.0.1", port, local_addr=(self._source, 0)
         )
