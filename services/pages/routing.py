@@ -198,7 +198,7 @@ class Router:
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
             elif request.method == "POST" and visit.refusal is None:  # a copy without the token must not get a cookie
-                response = await self._sent.once(visit, partial(self._respond, page, visit))
+                response = await self._sent.once(visit, partial(self._respond_in_turn, page, visit, stage))
             else:
                 response = await self._respond(page, visit)
             if stage is Stage.NEW_CART and request.method == "POST" and response.status == 303:
@@ -215,6 +215,11 @@ class Router:
             raise Refusal("method_not_allowed", 405)
         if self._check is not None:
             self._check(request)
+
+    async def _respond_in_turn(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
+        if stage is not None:  # the copy of a form has given up its slot to wait for the original, which has failed
+            await self._room.enter(visit.request, stage, visit.request[NOTES].caller_id)
+        return await self._respond(page, visit)
 
     async def _respond(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in self._site.overlay.languages:

@@ -22,6 +22,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from ipaddress import ip_network
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -362,7 +363,9 @@ def _write_configuration(settings: dict[str, str]) -> None:
         key = SHOP_BACKUP if name == "backup" else name
         of_process["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
     files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN.read_text().strip()}
-    files["caddy"] = {name: settings.get(name, "") for name in ("SHOP_URL", "SHOP_TRUSTED_PROXIES")}
+    # Caddy reads fewer notations of a network than `_check` accepts.
+    proxies = " ".join(str(ip_network(one, strict=False)) for one in settings.get("SHOP_TRUSTED_PROXIES", "").split())
+    files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}
     for name, of_process in files.items():
         lines = [f"# Each installation replaces this file. Edit {ON_SERVER / SETTINGS} instead.\n"]
         lines += ['{}="{}"\n'.format(one, re.sub(r'["\\]', r"\\\g<0>", value)) for one, value in of_process.items()]

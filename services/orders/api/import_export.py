@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import AsyncIterator
-from typing import Annotated, Final
+from types import SimpleNamespace
+from typing import Annotated, BinaryIO, Final, cast
+from zipfile import ZIP_DEFLATED, ZipFile
 
 from aiohttp import web
 from msgspec import Meta
@@ -24,6 +27,8 @@ from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
 _CSV: Final = "text/csv"
+_ZIP: Final = "application/zip"
+_FILES_MAX: Final = 2  # that one process makes at a time. Each is in memory until it is sent
 
 
 class ImportQuery(Query, frozen=True):
@@ -43,13 +48,14 @@ class TransferApi:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._imports = Imports(store)
+        self._files = 0
         self._making = asyncio.Lock()
 
     @post(
         "/v1/imports",
         {202: ImportBody},
         access=Access.STAFF,
-        upload=Upload((_CSV, "application/zip"), FILE_BYTES_MAX),
+        upload=Upload((_CSV, _ZIP), FILE_BYTES_MAX),
         problems=("invalid_file", "import_running"),
     )
     async def create_import(self, call: Call, query: ImportQuery, body: bytes) -> web.Response:
@@ -87,32 +93,55 @@ class TransferApi:
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
         """Read all refusals and warnings of an import, and its changes, as a CSV file."""
         await self._imports.read(id)
-        return self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
+        return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
 
     @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
     async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
         """Export all products as a CSV file, which an import can read.
 
-        The file is streamed. After a failure the connection is closed before the last chunk, which clients report as
-        an error."""
+        The file is made in memory before it is sent. For a large catalogue, ask for the ZIP archive."""
+        return await self._file(self._export(query))
 
+    @get("/v1/catalogue/export.zip", {200: Media(_ZIP)}, access=Access.STAFF)
+    async def export_catalogue_as_zip(self, call: Call, query: CatalogueExportQuery) -> web.Response:
+        """Stream the export as a ZIP archive, which an import can read.
+
+        After a failure, the archive lacks its directory and cannot be opened."""
+        return web.Response(body=self._zipped(self._export(query)), content_type=_ZIP)
+
+    def _export(self, query: CatalogueExportQuery) -> AsyncIterator[bytes]:
         def name_image(image_hash: str) -> str:
             address = f"{query.shop_url.rstrip('/')}/pictures/{image_hash}/large"
             return address if query.shop_url else file_name(image_hash, "large")
 
-        return self._file(export(self._store, name_image))
+        return export(self._store, name_image)
 
-    def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
-        """Stream a file. All downloads together make one part at a time, so that they cannot crowd out customers."""
+    async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
+        """Respond with a whole file. Some proxies end a broken stream normally, so it would look like a shorter one."""
+        if self._files >= _FILES_MAX:
+            raise Problem("overloaded", "Other files are being made; try again in a moment")
+        self._files += 1
+        try:
+            content = bytearray(header)
+            async for part in parts:
+                content += part
+        finally:
+            self._files -= 1
+        return web.Response(body=content, content_type=_CSV, charset="utf-8")
 
-        async def content() -> AsyncIterator[bytes]:
-            part: bytes | None = header
-            while part is not None:
-                yield part
-                async with self._making:
-                    part = await anext(parts, None)
-
-        return web.Response(body=content(), content_type=_CSV, charset="utf-8")
+    async def _zipped(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield a ZIP archive with one file. `ZipFile` writes in a single pass if its target cannot seek."""
+        written = io.BytesIO()
+        target = cast(BinaryIO, SimpleNamespace(write=written.write, flush=written.flush))
+        with ZipFile(target, "w", ZIP_DEFLATED) as archive, archive.open("products.csv", "w", force_zip64=True) as file:
+            while True:
+                async with self._making:  # one part at a time, so that downloads cannot crowd out customers
+                    if (part := await anext(parts, None)) is None:
+                        break
+                file.write(part)
+                yield written.getvalue()
+                written.truncate(written.seek(0))
+        yield written.getvalue()
 
 
 def _response(found: Import, status: int = 200) -> web.Response:

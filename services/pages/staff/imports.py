@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import io
 from collections.abc import AsyncIterator
-from types import SimpleNamespace
-from typing import BinaryIO, Final, cast
-from zipfile import ZIP_DEFLATED, ZipFile
+from typing import Final
 
 from aiohttp import web
 
@@ -74,34 +71,23 @@ async def stop(visit: Visit) -> None:
 
 
 async def read_remarks(visit: Visit) -> web.Response:
-    return _download(await visit.orders.download(f"/v1/imports/{visit.part('id')}/remarks"), "import-report.csv")
+    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks", is_large=True)
+    return _download(reply.body, "import-report.csv")
 
 
 async def read_export(visit: Visit) -> web.Response:
-    """Send the catalogue. A large one is compressed, so that the file is small enough to be uploaded again."""
-    count = (await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0
-    parts = await visit.orders.download("/v1/catalogue/export", shop_url=visit.origin)
-    if count > _PLAIN_PRODUCTS_MAX:
-        return _download(_zipped(parts, "products.csv"), "products.zip", "application/zip")
-    return _download(parts, "products.csv")
+    """Send the catalogue. A large one is streamed as a ZIP archive, which is small enough to be uploaded again."""
+    if ((await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0) > _PLAIN_PRODUCTS_MAX:
+        parts = await visit.orders.download("/v1/catalogue/export.zip", shop_url=visit.origin)
+        return _download(parts, "products.zip", "application/zip")
+    parameters = {"shop_url": visit.origin}
+    reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters=parameters, is_large=True)
+    return _download(reply.body, "products.csv")
 
 
-async def _zipped(parts: AsyncIterator[bytes], name: str) -> AsyncIterator[bytes]:
-    """Yield a ZIP archive with one file. `ZipFile` writes in a single pass if its target cannot seek."""
-    written = io.BytesIO()
-    target = cast(BinaryIO, SimpleNamespace(write=written.write, flush=written.flush))
-    with ZipFile(target, "w", ZIP_DEFLATED) as archive, archive.open(name, "w", force_zip64=True) as file:
-        async for part in parts:
-            file.write(part)
-            yield written.getvalue()
-            written.truncate(written.seek(0))
-    yield written.getvalue()
-
-
-def _download(parts: AsyncIterator[bytes], name: str, media_type: str = "text/csv; charset=utf-8") -> web.Response:
-    """Stream a file. If the service fails meanwhile, the connection is broken off, and the download fails."""
-    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
-    return web.Response(body=parts, headers={**headers, "Content-Type": media_type})
+def _download(body: bytes | AsyncIterator[bytes], name: str, kind: str = "text/csv; charset=utf-8") -> web.Response:
+    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Content-Type": kind}
+    return web.Response(body=body, headers=headers)
 
 
 _ACTIONS: Final = {"import": upload, "start": start, "stop": stop}

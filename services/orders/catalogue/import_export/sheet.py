@@ -21,6 +21,7 @@ from services.shared.problems import Problem
 
 # Some descriptions have whole images in them. In a longer cell, a quotation mark is missing.
 _CELL_CHARS_MAX: Final = 4 * 2**20
+_ROW_CHARS_MAX: Final = 2 * _CELL_CHARS_MAX  # a row of tiny cells needs 25 times its size in memory
 _UNPACKED_BYTES_MAX: Final = 2**30  # a million usual rows fit. The rows are copied to a temporary file
 _COLUMNS_MAX: Final = 5000  # plugins of WooCommerce add some hundred
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
@@ -100,12 +101,21 @@ def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None
     csv.field_size_limit(_CELL_CHARS_MAX)
     file.seek(0)
     text = io.TextIOWrapper(file, encoding, errors="replace", newline="")
-    count = 0
+    count = row_chars = 0
+
+    def read_line() -> str:
+        nonlocal row_chars
+        line = text.readline(_CELL_CHARS_MAX)
+        if (row_chars := row_chars + len(line)) > _ROW_CHARS_MAX:
+            raise Problem("invalid_file", f"Row {count + 1} has no end. Check its quotation marks")
+        return line
+
     try:
-        lines = iter(lambda: text.readline(_CELL_CHARS_MAX), "")
+        lines = iter(read_line, "")
         header = next((line for line in lines if line.strip() and not line.startswith("sep=")), "").lstrip("\ufeff")
         separator = max(",;\t|", key=re.sub(r'"[^"]*"', "", header).count)
         for count, row in enumerate(csv.reader(chain([header], lines, [_END]), delimiter=separator), 1):
+            row_chars = 0
             if len(row) > _COLUMNS_MAX:
                 raise Problem("invalid_file", f"Row {count} has more than {_COLUMNS_MAX} columns. Delete unused ones")
             if row != [_END]:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from zipfile import is_zipfile
 
 import aiohttp
 import pytest
@@ -75,9 +78,14 @@ async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch:
         raise kvstore.Unavailable("the store is lost")
 
     monkeypatch.setattr(import_export, "export", export)
+    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 1)
     staff = await pages.staff()
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
-        assert await response.content.readline() == b"Handle\n"
+        received = await response.content.readexactly(4)
         has_arrived.set()
-        with pytest.raises(aiohttp.ClientPayloadError):
-            await response.read()
+        with suppress(aiohttp.ClientPayloadError):  # as Caddy 2.6 does
+            async for part in response.content.iter_any():
+                received += part
+    assert (received[:2], is_zipfile(io.BytesIO(received))) == (b"PK", False)
+    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 2)
+    assert (await staff.open("/staff/export")).status == 503
