@@ -56,7 +56,7 @@ _PAID_WITHIN_S: Final = 90.0  # a worker that has lost its lease, or a failing p
 _RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
 _POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
 _POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
-_CROWD_S: Final = 30.0  # enough for a person to join the crowd, and to get through the queue
+_CROWD_S: Final = 60.0  # enough for a person to get through the queue and the checkout
 _SOLD_OUT: Final = "insufficient_stock"
 _ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their units back
 
