@@ -30,7 +30,9 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
     "--seconds", type=click.FloatRange(0, 300), default=12.0, show_default=True,
     help="The time in which buyers ask for all units.",
 )  # fmt: skip
-@click.option("--crowd-url", default="", help="The address of the pages. A crowd then overloads them for a minute first.")
+@click.option(
+    "--crowd-url", default="", help="The address of the pages. A crowd then overloads them for a minute first."
+)
 @click.option("--with-parent", is_flag=True, hidden=True)
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
     """Sell a new product to more buyers than there are units, as a test.

@@ -36,6 +36,8 @@ from services.shared.problems import Problem
 WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrives within 3 s
 _WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
 _RETRY_MAX_S: Final = 20  # with longer intervals, slots would stay empty when a crowd leaves
+_LOAD_MAX: Final = 10  # bounds the estimate while the queue has hardly moved
+_NEXT_MAX: Final = 64  # this many at the front retry at once: during a pause, later arrivals would overtake them
 _FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
 BACKLOG_KNOWN_S: Final = 3.0  # without a refusal for this long, the queue is over
 _LOG_EVERY_S: Final = 60.0
@@ -66,7 +68,7 @@ class Overloaded(Problem):
     """A request was not admitted, and has changed nothing. Its client should retry after `retry_s` seconds."""
 
     def __init__(self, retry_s: float) -> None:
-        self.retry_s = min(max(math.ceil(retry_s), 1), _RETRY_MAX_S)
+        self.retry_s = min(max(math.ceil(retry_s), 0), _RETRY_MAX_S)
         detail = f"Other customers are ahead of you. Send the same request again in {self.retry_s} s"
         super().__init__("overloaded", detail, headers={"Retry-After": str(self.retry_s)})
 
@@ -99,14 +101,15 @@ class _Pool:
         if not waiter.admitted.done():
             waiter.admitted.set_result(False)
 
-    def front_s(self, refused: _Waiter, now_s: float) -> float:
-        """Note a refusal, and return when the first waiter at its stage arrived. That is never before the overload
-        began, so an old ticket cannot make the queue look longer than it is."""
+    def front(self, refused: _Waiter, now_s: float) -> tuple[float, float]:
+        """Note a refusal. Return when the first waiter at its stage arrived, and how many seconds it takes to serve one
+        second of arrivals. That time is never before the overload began, so an old ticket cannot distort either."""
         if now_s - self._refused_s > _RETRY_MAX_S + WAIT_S:
             self._overloaded_s = now_s - WAIT_S
         self._refused_s, at = now_s, bisect_left(self.waiters, (False, refused.stage))
         first_s = min(one.arrived_s for one in (refused, *self.waiters[at : at + 1]) if one.stage is refused.stage)
-        return max(first_s, self._overloaded_s)
+        served_s, elapsed_s = max(first_s - self._overloaded_s, 0), now_s - self._overloaded_s
+        return self._overloaded_s + served_s, min(elapsed_s / served_s, _LOAD_MAX) if served_s else _LOAD_MAX
 
 
 class Gate:
@@ -161,7 +164,7 @@ class Gate:
 
     def _refusal(self, waiter: _Waiter, pool: _Pool) -> Overloaded:
         now_s, stage = time.time(), waiter.stage.name.lower()
-        front_s = pool.front_s(waiter, now_s)
+        front_s, load = pool.front(waiter, now_s)
         self._refusals.labels(stage).inc()
         self.refused_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that only delays itself is no backlog
@@ -169,8 +172,9 @@ class Gate:
         if now_s - self._logged_s > _LOG_EVERY_S:
             self._logged_s = now_s
             log.warning("the queue is active", stage=stage)
-        # Those ahead arrived over this many seconds. Under overload, serving them takes at least as long.
-        return Overloaded(waiter.arrived_s - front_s)
+        # Come back when those ahead have been served. Under heavy load, earlier retries would use up the machine.
+        is_next = bisect_left(pool.waiters, waiter) < _NEXT_MAX
+        return Overloaded(0 if is_next else max((waiter.arrived_s - front_s) * load, 1))
 
 
 GATE: Final = web.AppKey("gate", Gate)

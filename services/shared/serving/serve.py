@@ -23,7 +23,7 @@ import pkgutil
 import re
 import signal
 from collections.abc import AsyncIterator, Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, cast
 
 import structlog
@@ -143,6 +143,7 @@ def check_service_url(option: str, url: str, insecure: bool) -> None:
         raise CannotServe("address_not_loopback", f"{option} leads to another machine without encryption: {advice}")
 
 
+@lru_cache(16)  # the pages ask for each request, and parsing an address is slow
 def is_loopback(host: str) -> bool:
     """Return whether only this machine can reach the address."""
     if host == "localhost":

@@ -29,7 +29,12 @@ ADA = {"X-Forwarded-For": "192.0.2.1"}
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Let no request wait. Return the clock of the tickets, which stands still until its `now_s` is changed."""
-    for module, name in ((admission, "WAIT_S"), (waiting_room, "WAIT_S"), (waiting_room, "_DELAY_MAX_S")):
+    for module, name in (
+        (admission, "WAIT_S"),
+        (admission, "_NEXT_MAX"),
+        (waiting_room, "WAIT_S"),
+        (waiting_room, "_DELAY_MAX_S"),
+    ):
         monkeypatch.setattr(module, name, 0)
     made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s)
     monkeypatch.setattr(waiting_room, "time", made)

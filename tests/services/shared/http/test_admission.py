@@ -99,14 +99,27 @@ async def test_a_full_queue_refuses_the_last_one_for_as_long_as_it_is_behind(mon
     process, now_s = Process(), 10_000.0
     last = await process.fill()
     others = [await process.arrive(age_s, Stage.NEW_CART, now_s - age_s) for age_s in (5000, 5)]
-    for later_s in (0, 7):  # the old ticket does not lengthen the queue, but the time does
-        monkeypatch.setattr(time, "time", lambda later_s=later_s: now_s + later_s)
+    monkeypatch.setattr(admission, "_NEXT_MAX", 2)
+
+    async def retry_s(at_s: float, arrived_s: float) -> int:
+        monkeypatch.setattr(time, "time", lambda: now_s + at_s)
         with pytest.raises(Overloaded) as refused:
-            await process.gate.enter(process.request(), Stage.NEW_CART, now_s + later_s)
-        assert refused.value.retry_s == process.gate.backlog_s == later_s + admission.WAIT_S
+            await process.gate.enter(process.request(), Stage.NEW_CART, now_s + arrived_s)
+        return refused.value.retry_s
+
+    assert (await retry_s(0, 0), process.gate.backlog_s) == (20, 2), "an old ticket does not lengthen the queue"
+    others.pop(0).cancel()
+    release_slot(last)
+    await others.pop()
+    last = await process.fill(count=1)
+    others = [await process.arrive(after_s, Stage.NEW_CART, now_s + after_s) for after_s in (2, 3)]
+    # Four seconds of arrivals were served in eight, and three more are ahead.
+    assert (await retry_s(6, 5), process.gate.backlog_s) == (6, 4)
+    monkeypatch.setattr(admission, "_NEXT_MAX", 3)
+    assert await retry_s(6, 5) == 0
     release_slot(last)
     await asyncio.gather(*others)
-    assert process.served == [5000, 5]
+    assert process.served == [5, 2, 3]
 
 
 async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:
