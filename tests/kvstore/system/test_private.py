@@ -22,6 +22,7 @@ from tests.kvstore.system.test_paths import options_of
 from tests.support.imports import name_of, sources
 
 HELPERS = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
+PUBLIC = {"services/pages/proxy_files.py"}  # it copies only what anybody may download, for a proxy with another user
 MAKES = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
 
 
@@ -74,7 +75,7 @@ def test_every_file_is_written_by_a_helper_that_keeps_it_private() -> None:
     found = [
         f"{name_of(path)}:{call.lineno}: {ast.unparse(call)}"
         for path in sources("kvstore", "services")
-        if name_of(path) not in HELPERS and MAKES.search(source := path.read_text())
+        if name_of(path) not in HELPERS | PUBLIC and MAKES.search(source := path.read_text())
         for call in ast.walk(ast.parse(source))
         if isinstance(call, ast.Call) and makes_an_open_file(call)
     ]
@@ -88,6 +89,8 @@ def makes_an_open_file(call: ast.Call) -> bool:
         return [ast.unparse(mode) for mode in call.args[1:]] != [str(0o700)]
     if name in {"write_text", "write_bytes"}:
         return isinstance(call.func, ast.Attribute)  # cli/shared/text.py has a function of that name, which prints
+    if ast.unparse(call.func) == "archive.open":  # a member of a ZIP archive
+        return False
     if name == "open" and ast.unparse(call.func) == "os.open":
         return "O_CREAT" in ast.unparse(call) and [ast.unparse(mode) for mode in call.args[2:]] != ["384"]
     modes = [value.value for value in [*call.args[:2], *(one.value for one in call.keywords)] if is_mode(value)]
