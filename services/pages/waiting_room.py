@@ -29,7 +29,7 @@ from services.shared.http.responses import NOTES
 from services.shared.private_files import newest
 from services.shared.problems import Problem
 
-SLOTS: Final = 32  # these keep a process busy while the store is 15 ms away, and are done within a second
+SLOTS: Final = 32  # enough to keep a process busy while requests wait for the store. 16 was no fairer in a crowd
 WAITED: Final = "waited"  # the field that marks a form which has lost its password in the queue
 _TICKET_S: Final = 600  # after its attempt was due. That leaves time to type an address
 _TICKET: Final = re.compile(r"(?:^|; ?)queue=(([0-9]{13})\.([0-9]{13})\.([0-9]))\.([0-9a-f]{24})")
