@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, defstruct
 
 from services.contracts.catalogue.products import escaped
 from services.contracts.orders import LineItem
-from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, StateMachine
+from services.contracts.states import GRANT, ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, StateMachine
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import ID_MAX, Id
 
@@ -140,7 +140,7 @@ ORDER_TYPES: Final = _by_type(
     ([f"order.dispute_{news}" for news in ("opened", "won", "lost")], _data("DisputeData", [*_ORDER, ("amount", int)])),
     ([NOTE_ADDED], _data("NoteData", [*_ORDER, _NUMBER])),
     (_types_of(PAYMENT), _data("PaymentData", [*_ORDER, ("attempt", int), *_MONEY, ("captured", int)])),
-    (_types_of(REFUND), _data("RefundData", [*_ORDER, _NUMBER, *_MONEY])),
+    (_types_of(GRANT) + _types_of(REFUND), _data("RefundData", [*_ORDER, _NUMBER, *_MONEY])),
     (_types_of(SHIPMENT) + _types_of(RETURN), _data("ParcelData", [*_ORDER, _NUMBER, _LINES])),
     ([STOCK_CHANGED], _data("StockData", [("sku", str), *_FIGURES, *_CAUSES])),
     ([PRODUCT_CREATED, PRODUCT_UPDATED], _data("ProductData", [("product_id", int), ("skus", list[str]), _METADATA])),

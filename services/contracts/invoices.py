@@ -50,14 +50,16 @@ class DocumentKind(StrEnum):
     - `invoice`: money was captured.
     - `cancellation`: staff issue the invoice again, or an order that was paid in parts is paid in full. This cancels
       the order's invoices, and a new one follows. No money goes back.
-    - `credit_note`: a refund has succeeded.
-    - `correction`: the money of a credit note was not refunded after all, or the note is issued again.
+    - `credit_note`: a refund was granted.
+    - `correction`: that grant was withdrawn, or its credit note is issued again.
 
     The other kinds are entries for the shop's own books. They have no tax, and customers do not see them.
 
     - `loss`: money was refunded twice. `recovery`: such money came back.
     - `dispute_opened`: the customer's bank has taken money back. `dispute_won`: it has returned the money.
       `dispute_lost`: it keeps the money. This last entry moves nothing.
+    - `adjustment_in`, `adjustment_out`: a grant was settled in another way than by a refund of its charge: as store
+      credit, outside the shop, or by a lost dispute. These move the amount to where the money went.
     """
 
     INVOICE = "invoice"
@@ -69,11 +71,14 @@ class DocumentKind(StrEnum):
     DISPUTE_OPENED = "dispute_opened"
     DISPUTE_WON = "dispute_won"
     DISPUTE_LOST = "dispute_lost"
+    ADJUSTMENT_IN = "adjustment_in"
+    ADJUSTMENT_OUT = "adjustment_out"
 
     @property
     def sign(self) -> int:
         """1 if the amount adds to the shop's money, -1 if it is taken off, and 0 if no money moves."""
-        return {"cancellation": -1, "credit_note": -1, "loss": -1, "dispute_opened": -1, "dispute_lost": 0}.get(self, 1)
+        is_taken_off = self in ("cancellation", "credit_note", "loss", "dispute_opened", "adjustment_out")
+        return 0 if self is DocumentKind.DISPUTE_LOST else -1 if is_taken_off else 1
 
     @property
     def is_for_customer(self) -> bool:
@@ -92,8 +97,8 @@ class Summary(Struct, frozen=True):
 
     - `number`: all documents have one series, which begins with 1 and has no gaps. A restore begins a new one.
     - `issued_on`: the day of `issued_at` in the shop's time zone. A higher number never has an earlier `issued_at`.
-    - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a refund by other means.
-    - `refund`: the number of the order's refund, or 0.
+    - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a grant by other means.
+    - `refund`: the number of the granted refund (the grant), or 0.
     - `refers_to`: the credit note for a correction. For a credit note or a cancellation, it is the order's first
       invoice that was not cancelled before. For an invoice that is issued again, it is the one that it replaces.
     - `country`: where the goods go, or empty.

@@ -12,6 +12,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import Summary
 from services.contracts.prices import Quote, Taxed
 from services.contracts.states import (
+    GrantState,
     OrderState,
     PaymentState,
     RefundState,
@@ -50,6 +51,24 @@ class RefundOrigin(StrEnum):
     SHOP = "shop"
     PROVIDER = "provider"
     CHARGEBACK = "chargeback"
+
+
+class GrantOrigin(StrEnum):
+    """The cause of a grant. A `provider` grant is provisional: it stands for a refund in the provider's dashboard until
+    another grant takes that money."""
+
+    CANCELLATION = "cancellation"
+    RETURN = "return"
+    STAFF = "staff"
+    PROVIDER = "provider"
+
+
+class Payout(StrEnum):
+    """How staff pay a grant: through the provider of the payment, as store credit, or outside the shop."""
+
+    PROVIDER = "provider"
+    STORE_CREDIT = "store_credit"
+    OUTSIDE = "outside"
 
 
 class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -356,7 +375,7 @@ class PaymentBody(Struct, frozen=True):
 
 
 class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancelled"}):
-    """The part of a refund that is for one line of the order. `amount` is in minor units, with tax. `quantity` is the
+    """The part of a grant that is for one line of the order. `amount` is in minor units, with tax. `quantity` is the
     number of units, or 0 if only the price is reduced. `cancelled`: the units are not shipped."""
 
     sku: str
@@ -365,13 +384,38 @@ class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancell
     is_cancelled: bool = False
 
 
-class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill": "goodwill"}):
-    """Money that goes back to the customer. `payment` is the attempt that is refunded. `note` says how the money of a
-    failed refund was given back by other means. `origin` says who made it: the shop, or somebody at the provider.
+class GrantBody(Struct, frozen=True, rename={"is_goodwill": "goodwill"}):
+    """A granted refund: an amount that the shop owes the customer, in minor units. It has one credit note.
 
-    `lines` and `shipping` say what the money is for. `goodwill`: the shop made it, and named neither. `by_rate` splits
-    the whole amount by tax rate. A refund that has succeeded can still fail, days later. `to_credit`: the customer
-    gets store credit, and the provider of the payment gives nothing back."""
+    `lines` and `shipping` say what it is for, and `goodwill` that it names neither. `by_rate` splits the whole amount
+    by tax rate. Of the `amount`, refunds have `paid_out` a part, including pending ones. The customer got `set_off`
+    through a lost dispute or the provider's dashboard. The rest is `outstanding`. `note` says why it was withdrawn."""
+
+    order_id: int
+    number: int
+    state: GrantState
+    origin: GrantOrigin
+    amount: int
+    currency: str
+    reason: str
+    return_number: int | None
+    is_goodwill: bool
+    lines: tuple[RefundLine, ...]
+    shipping: tuple[Taxed, ...]
+    by_rate: tuple[Taxed, ...]
+    paid_out: int
+    set_off: int
+    outstanding: int
+    note: str | None
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class RefundBody(Struct, frozen=True, rename={"attempt": "payment"}):
+    """Money that goes back to the customer. It pays the `grant` with this number, which is null if somebody made the
+    refund at the provider (`origin`). `payment` is the attempt that is refunded. `note` says how staff sent the money,
+    or why it came back. `to_credit`: the customer gets store credit, and the provider gives nothing back. A refund that
+    has succeeded can still fail, days later."""
 
     order_id: int
     number: int
@@ -379,18 +423,27 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
     amount: int
     currency: str
     reason: str
+    grant: int | None
     attempt: int
-    return_number: int | None
     failure: str | None
     note: str | None
-    is_goodwill: bool
     origin: RefundOrigin
     to_credit: bool
-    lines: tuple[RefundLine, ...]
-    shipping: tuple[Taxed, ...]
-    by_rate: tuple[Taxed, ...]
     created_at: Timestamp
     updated_at: Timestamp
+
+
+class Balance(Struct, frozen=True):
+    """The money of an order, in minor units. The customer has `paid`, and the shop has `granted` a part of that back.
+    `granted` is the sum of what is `paid_out` in any way, `pending` at the provider, and still `owed`. The customer got
+    `unassigned` through a lost dispute or the provider's dashboard, and it will be set against the next grants."""
+
+    paid: int
+    granted: int
+    paid_out: int
+    pending: int
+    owed: int
+    unassigned: int
 
 
 class ShipmentBody(Struct, frozen=True):
@@ -411,10 +464,10 @@ class ShipmentBody(Struct, frozen=True):
     updated_at: Timestamp
 
 
-class ReturnBody(Struct, frozen=True, rename={"refund_number": "refund"}):
+class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
     """Goods that a customer sends back. `lines` are the units that the customer announced, and `received` those that
     arrived. `restocked` are those that can be sold again; the others were scrapped. Only staff see these.
-    `refund` is the number of the newest refund for the return."""
+    `grant` is the number of the newest grant for the return."""
 
     order_id: int
     number: int
@@ -424,7 +477,7 @@ class ReturnBody(Struct, frozen=True, rename={"refund_number": "refund"}):
     note: str | None
     received: tuple[LineItem, ...]
     restocked: tuple[LineItem, ...]
-    refund_number: int | None
+    grant_number: int | None
     created_at: Timestamp
     updated_at: Timestamp
 
@@ -441,7 +494,10 @@ class OrderAction(StrEnum):
     MARK_PAID = "mark_paid"
     ACCEPT_LATE = "accept_late"
     REFUND = "refund"
+    RETRY_REFUND = "retry_refund"
+    PAY_AS_CREDIT = "pay_as_credit"
     SETTLE_OUTSIDE = "settle_outside"
+    WITHDRAW_GRANT = "withdraw_grant"
     MARK_FAILED = "mark_failed"
     REISSUE_INVOICE = "reissue_invoice"
     HOLD = "hold"
@@ -460,7 +516,7 @@ class OrderAction(StrEnum):
 
 
 class ActionBody(Struct, frozen=True, omit_defaults=True):
-    """An action that the caller can take now. `number` is the payment, refund, shipment or return that it is about.
+    """An action that the caller can take now. `number` is the part of the order that it is about.
     `lines` are the most units that the command can name, and `amount` is the most money, in minor units. A field is
     left out if the action does not have it. A refund can name an amount for each of its `lines`, also if the quantity
     is 0, and at most `shipping` of the shipping costs."""
@@ -539,8 +595,8 @@ _PARTIES: Final = {
 
 
 class Turn(Struct, frozen=True):
-    """A pending step that an order waits for. `number` is the payment, shipment, return or refund that it is about, or
-    0."""
+    """A pending step that an order waits for. `number` is the part of the order that it is about, or 0. For
+    `send_refund`, it is a grant."""
 
     step: Step
     number: int = 0
@@ -548,22 +604,20 @@ class Turn(Struct, frozen=True):
 
 class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
-    moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
-    and those of a bank transfer or of cash. Send `version` as `If-Match` with a command. Then the command is refused if
-    somebody has changed the order since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and
-    this is their own order. So somebody else has to decide on its money. `owed_rest` is the amount that staff still
-    have to refund, for failed refunds of which only a part is owed."""
+    moment. Send `version` as `If-Match` with a command. Then the command is refused if somebody has changed the order
+    since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and this is their own order, so
+    somebody else has to decide on its money."""
 
     order: OrderBody
     payments: list[PaymentBody]
+    grants: list[GrantBody]
     refunds: list[RefundBody]
     shipments: list[ShipmentBody]
     returns: list[ReturnBody]
     actions: list[ActionBody]
     turns: list[Turn]
     shipping_hold: ShippingHold | None
-    owed_refunds: tuple[int, ...]
-    owed_rest: int
+    balance: Balance
     disputes: Disputes | None
     has_documents: bool
     version: str

@@ -1,4 +1,4 @@
-"""The state machines of orders, payments, refunds, shipments and returns, as tables.
+"""The state machines of orders, payments, grants, refunds, shipments and returns, as tables.
 
 A table has every possible transition. If there is none for an event in a state, the event is refused with `Problem`
 `order_state`, which names the state. Guards and effects are only documentation: they say what the transaction checks
@@ -100,7 +100,7 @@ ORDER: Final = StateMachine(
     ),
     Transition(
         _O.CANCELLING, _OE.SETTLE, _O.CANCELLED,
-        "no amount is authorised, and the captured amount is refunded", "stock moves back to on hand",
+        "no amount is authorised, and each grant is settled or waits for a dispute", "stock moves back to on hand",
     ),
     Transition(
         _O.CONFIRMED, _OE.LOSE_PAYMENT, _O.PENDING_PAYMENT,
@@ -252,7 +252,43 @@ IN_FLIGHT: Final = frozenset({_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRE
 AT_THE_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
 
 
-# --- refunds, shipments, returns --------------------------------------------------------------------------------------
+# --- grants, refunds, shipments, returns ------------------------------------------------------------------------------
+
+
+class GrantState(StrEnum):
+    APPROVED = "approved"
+    OPEN = "open"
+    SETTLED = "settled"
+    WITHDRAWN = "withdrawn"
+
+
+class GrantEvent(StrEnum):
+    APPROVE = "be_approved"
+    OPEN = "be_opened"
+    SETTLE = "be_settled"
+    WITHDRAW = "be_withdrawn"
+
+
+_G, _GE = GrantState, GrantEvent
+GRANT: Final = StateMachine(
+    "grant",
+    Transition(
+        None, _GE.APPROVE, _G.APPROVED,
+        "all grants together are at most the captured amount",
+        "a credit note is issued; a refund is requested as soon as no dispute is open",
+    ),
+    Transition(_G.APPROVED, _GE.SETTLE, _G.SETTLED, "the customer has all of the money"),
+    Transition(
+        _G.APPROVED, _GE.OPEN, _G.OPEN,
+        "its refund has failed, or the order was paid by transfer or in cash", "the order needs attention",
+    ),
+    Transition(_G.SETTLED, _GE.OPEN, _G.OPEN, "its money came back to the shop", "the order needs attention"),
+    Transition(_G.OPEN, _GE.APPROVE, _G.APPROVED, "staff retry it, or pay it as store credit", "a refund is requested"),
+    Transition(_G.OPEN, _GE.SETTLE, _G.SETTLED, "staff have paid it elsewhere, or the customer got it by the provider"),
+    Transition(_G.OPEN, _GE.WITHDRAW, _G.WITHDRAWN, "", "its credit note is corrected"),
+    Transition(_G.APPROVED, _GE.WITHDRAW, _G.WITHDRAWN, "it waits for a dispute", "the same"),
+    Transition(_G.SETTLED, _GE.WITHDRAW, _G.WITHDRAWN, "it is provisional, and another grant replaces it", "the same"),
+)  # fmt: skip
 
 
 class RefundState(StrEnum):
@@ -279,7 +315,7 @@ REFUND: Final = StateMachine(
     ),
     Transition(
         None, RefundEvent.FIND, RefundState.SUCCEEDED,
-        "somebody made it at the provider, or the customer's bank took the money back", "the order needs attention",
+        "somebody made it at the provider", "the order needs attention",
     ),
     Transition(RefundState.PENDING, RefundEvent.SUCCEED, RefundState.SUCCEEDED),
     Transition(
@@ -287,19 +323,15 @@ REFUND: Final = StateMachine(
         "the shop did not make it, and the money came back",
         "the order needs attention",
     ),
-    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "the order needs attention"),
+    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is open"),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.FAIL, RefundState.FAILED,
-        "the shop made it, and the customer's bank sent the money back later", "the order needs attention",
+        "the shop made it, and the customer's bank sent the money back later", "its grant is open",
     ),
-    Transition(
-        RefundState.FAILED, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE,
-        "the shop made it, and no other refund has given the money back",
-        "it counts as refunded; a cancelling order may be settled",
-    ),
+    Transition(None, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE, "staff have paid a grant elsewhere"),
     Transition(
         RefundState.SETTLED_OUTSIDE, RefundEvent.FAIL, RefundState.FAILED,
-        "staff say that the money came back", "the order needs attention",
+        "staff say that the money came back", "its grant is open",
     ),
 )  # fmt: skip
 
@@ -376,7 +408,7 @@ RETURN: Final = StateMachine(
     Transition(_R.REQUESTED, _RE.REJECT, _R.REJECTED, "", "the customer may request another return of the goods"),
     Transition(
         _R.APPROVED, _RE.RECEIVE, _R.RECEIVED,
-        "all goods arrived", "restocked goods are on hand again; a refund is made",
+        "all goods arrived", "restocked goods are on hand again; their price is granted",
     ),
     Transition(
         _R.APPROVED, _RE.RECEIVE_PART, _R.PARTIALLY_RECEIVED,
@@ -391,4 +423,4 @@ RETURN: Final = StateMachine(
     Transition(_R.PARTIALLY_RECEIVED, _RE.CLOSE, _R.CLOSED),
 )  # fmt: skip
 
-MACHINES: Final = (ORDER, PAYMENT, REFUND, SHIPMENT, RETURN)
+MACHINES: Final = (ORDER, PAYMENT, GRANT, REFUND, SHIPMENT, RETURN)

@@ -25,11 +25,13 @@ from services.contracts.order_inputs import PaymentInput
 from services.contracts.orders import (
     LINES_BYTES_MAX,
     LINES_MAX,
+    GrantBody,
     HoldReason,
     OrderBody,
     PaymentBody,
     PaymentFlow,
     PaymentMethodBody,
+    Payout,
     RefundBody,
     RefundLine,
 )
@@ -42,10 +44,10 @@ from services.orders.payments.inbox import Inbox
 from services.orders.payments.waiting_requests import WAIT_MAX_S, PaymentResults
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
-from services.orders.records.orders import Payment, Refund, Reservation, part_key
+from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
-from services.orders.rules import payment_rules
+from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, visible
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
@@ -100,7 +102,7 @@ class PaidInput(RequestBody, frozen=True):
 
 class RefundLineInput(RequestBody, frozen=True):
     """A line to refund. Give either `quantity`, a number of shipped units, or `amount`, which reduces the price of the
-    line. If units of the line are returned or cancelled later, this money is not refunded again."""
+    line. If units of the line are returned later, this money is not refunded again."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX)] | None = None
@@ -120,7 +122,8 @@ class RefundInput(RequestBody, frozen=True):
     goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
     them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
 
-    With `to_credit` the customer gets store credit. For a bank transfer or cash, that needs an admin."""
+    With `to_credit` the customer gets store credit. For a bank transfer or cash, that needs an admin. While the shop
+    owes an earlier grant, `in_addition` confirms that this is not meant to pay that one."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -136,10 +139,18 @@ class RefundInput(RequestBody, frozen=True):
     shipping: Amount | None = None
     amount: Amount | None = None
     to_credit: bool = False
+    in_addition: bool = False
 
 
-class SettlementInput(RequestBody, frozen=True):
-    """How the money was given back."""
+class PayoutInput(RequestBody, frozen=True):
+    """How to pay a grant. With `outside`, staff have sent the money already, and `note` says how."""
+
+    via: Payout
+    note: Text | None = None
+
+
+class WithdrawalInput(RequestBody, frozen=True):
+    """Why the shop does not owe the money. The customer sees it."""
 
     note: Text
 
@@ -327,8 +338,8 @@ class PaymentEndpoints:
         The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
         the rest. Then mark the amount that is due.
 
-        If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets a
-        refund, which staff have to send.
+        If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets
+        an open grant, which staff have to pay.
         """
         rule = payment_rules.mark_paid
         return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)
@@ -363,7 +374,7 @@ class PaymentEndpoints:
 
     @post(
         "/v1/orders/{id}/refunds",
-        {201: RefundBody},
+        {201: GrantBody},
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
@@ -372,6 +383,7 @@ class PaymentEndpoints:
             "not_in_order",
             "amount_too_large",
             "too_many_refunds",
+            "refund_outstanding",
             "customer_erased",
             "payment_method_unavailable",
         ),
@@ -379,36 +391,68 @@ class PaymentEndpoints:
     async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Response:
         """Refund an order, or part of its price
 
-        If the whole price of a line is refunded, the line cannot be shipped any more. To refund units that are not
+        This creates a grant, which the shop pays out as soon as no dispute is open. If the order was paid by transfer
+        or in cash, the grant stays `open` until staff have paid it.
+
+        If the whole price of a line is granted, the line cannot be shipped any more. To refund units that are not
         shipped, cancel them.
         """
         lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
 
-        def refund(draft: Draft) -> Refund:
-            if body.to_credit and credit.PROVIDER not in self._methods.providers:
-                raise Problem("payment_method_unavailable", "The shop has no store credit: refund the payment instead")
-            new = payment_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0)
-            return payment_rules.to_credit(draft, new) if body.to_credit else new
+        def refund(draft: Draft) -> Grant:
+            self._check_credit(is_needed=body.to_credit)
+            options = {"to_credit": body.to_credit, "in_addition": body.in_addition}
+            return refund_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0, **options)
 
         return await self._orders.change(call.command, call.caller, id, refund)
 
+    def _check_credit(self, *, is_needed: bool) -> None:
+        if is_needed and credit.PROVIDER not in self._methods.providers:
+            raise Problem("payment_method_unavailable", "The shop has no store credit: refund the payment instead")
+
+    @get("/v1/orders/{id}/grants/{number}", {200: GrantBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_grant(self, call: Call, id: Id, number: Number) -> web.Response:
+        """Read a granted refund
+
+        The order's overview lists all of them.
+        """
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Grant, number))
+
     @post(
-        "/v1/orders/{id}/refunds/{number}/settle-outside",
-        {200: RefundBody},
+        "/v1/orders/{id}/grants/{number}/pay",
+        {201: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "too_many_refunds", "customer_erased", "payment_method_unavailable"),
+    )
+    async def pay_grant(self, call: Call, id: Id, number: Number, body: PayoutInput) -> Response:
+        """Pay what is outstanding of a grant
+
+        Retry the refund, give store credit, or record that you have sent the money yourself. If the order is
+        `cancelling`, this can complete the cancellation.
+        """
+
+        def pay(draft: Draft) -> Refund:
+            self._check_credit(is_needed=body.via is Payout.STORE_CREDIT)
+            return refund_rules.pay_out(draft, number, body.via, body.note or "")
+
+        return await self._orders.change(call.command, call.caller, id, pay)
+
+    @post(
+        "/v1/orders/{id}/grants/{number}/withdraw",
+        {200: GrantBody},
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Response:
-        """Settle a refund outside the provider
+    async def withdraw_grant(self, call: Call, id: Id, number: Number, body: WithdrawalInput) -> Response:
+        """Withdraw what is outstanding of a grant
 
-        This is for a refund that has failed, and for each refund of a bank transfer or of cash. Call it after you have
-        given the money back, for example by transfer. It counts as refunded then.
-
-        If the order is `cancelling`, this can complete the cancellation.
+        A correction cancels its credit note. If a part is paid already, a new grant for that part replaces it.
         """
-        return await self._orders.change(call.command, call.caller, id, payment_rules.settle_outside, number, body.note)
+        return await self._orders.change(call.command, call.caller, id, refund_rules.withdraw_grant, number, body.note)
 
     @post(
         "/v1/orders/{id}/refunds/{number}/mark-failed",
@@ -422,9 +466,9 @@ class PaymentEndpoints:
         """Mark a refund that staff have sent as failed
 
         Call this if the money of a refund that was settled outside the provider comes back, for example because the
-        customer's account is closed. The customer is owed the money again, and the order needs attention.
+        customer's account is closed. Its grant is open again, and the order needs attention.
         """
-        return await self._orders.change(call.command, call.caller, id, payment_rules.mark_failed, number, body.note)
+        return await self._orders.change(call.command, call.caller, id, refund_rules.mark_failed, number, body.note)
 
     @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
     async def list_refunds(self, call: Call, id: Id) -> web.Response:

@@ -24,7 +24,7 @@ from services.orders.records.alerts import recent_alerts
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.rules.notifications import CANCELLED, news_for_shop
-from services.orders.rules.payment_rules import REFUND_BY_HAND
+from services.orders.rules.refund_rules import REFUND_BY_HAND, REFUND_FAILED
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DAMAGED
@@ -97,7 +97,7 @@ async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerM
 
 
 def _heading(notice: str) -> str:
-    if notice == REFUND_BY_HAND:  # otherwise the same refund would stand under two headings
+    if notice in (REFUND_BY_HAND, REFUND_FAILED):  # otherwise the same refund would stand under two headings
         return Step.SEND_REFUND
     return notice if notice in _KINDS else _HELD if notice in tuple(HoldReason) else _ATTENTION
 

@@ -42,7 +42,7 @@ from services.orders.records.settings import read_owner
 from services.orders.records.texts import open_text
 from services.orders.rules.draft import full_order
 from services.orders.rules.notifications import Notice, OrderEmail, is_outdated
-from services.orders.rules.payment_rules import OUR_REASONS
+from services.orders.rules.refund_rules import OUR_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.store.ids import now_ms

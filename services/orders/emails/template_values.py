@@ -14,7 +14,7 @@ from babel import Locale, UnknownLocaleError, dates, numbers
 
 from services.contracts.addresses import PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.orders import LineItem, PaymentFlow, RefundOrigin
+from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
 from services.contracts.prices import PriceMode, rate_text
 from services.contracts.states import ReturnState, ShipmentState
 from services.orders.emails.seller import Papers
@@ -134,7 +134,8 @@ def values_of(
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
         page, _, token = link.partition("?")
-        query = "&".join(filter(None, [f"refund={number}" if number else "", token]))
+        grant = number and (found.refunds[number].grant or found.order.grants)  # the newest, for a dashboard refund
+        query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
         values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
     match kind:
         case OrderEmail.RECEIVED:
@@ -167,7 +168,7 @@ def values_of(
             values["amount"] = money(refund.amount)
             values["is_credit"] = refund.to_credit or found.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
             if kind is OrderEmail.REFUNDED:
-                is_of_staff = refund.origin is RefundOrigin.SHOP and not refund.return_number
+                is_of_staff = refund.grant and found.grants[refund.grant].origin is GrantOrigin.STAFF
                 values["message"] = refund.reason if is_of_staff else ""
     return values
 

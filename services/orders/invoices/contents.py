@@ -11,16 +11,16 @@ from functools import partial
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
 from services.contracts.prices import Taxed, by_rate, first_units, part_of, whole_line
 from services.orders.records.invoices import Cause, Counter, StoredDocument
-from services.orders.records.orders import Order, Refund
+from services.orders.records.orders import Grant, Order
 from services.orders.rules.refund_parts import less, taken_from
 from services.shared.store.ids import timestamp
 from services.shared.time_zone import shop_zone
 
 
 def document_of(
-    cause: Cause, counter: Counter, settings: Invoicing, order: Order, refund: Refund | None, earlier: Sequence[Summary]
+    cause: Cause, counter: Counter, settings: Invoicing, order: Order, grant: Grant | None, earlier: Sequence[Summary]
 ) -> StoredDocument:
-    """Return the document with the number and the time of `counter`. `refund` is the one that the cause names.
+    """Return the document with the number and the time of `counter`. `grant` is the one that the cause names.
     `earlier` are the order's documents so far, the oldest first."""
     cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
     invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
@@ -35,7 +35,7 @@ def document_of(
         if by_rate(line.amount for line in lines) != _sum_of(invoices):  # they were for part payments
             lines = _amounts(_sum_of(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
-        # A refund is split as if the order were paid in full. If it is not, less tax was invoiced.
+        # A grant is split as if the order were paid in full. If it is not, less tax was invoiced.
         left = _sum_of([one for one in earlier if one.kind.is_for_customer])
         is_enough = sum(one.gross for one in left) >= cause.amount  # if not, a correction follows in the same change
         parts = taken_from(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
@@ -63,7 +63,7 @@ def document_of(
         refund=cause.refund,
         refers_to=Reference(named[0].number, named[0].issued_on) if named else None,
     )
-    refunded = _refunded_goods(refund, order), refund is not None and bool(refund.shipping)
+    refunded = _refunded_goods(grant, order), grant is not None and bool(grant.shipping)
     return StoredDocument(
         summary,
         settings.seller,
@@ -116,8 +116,8 @@ def _amounts(parts: Sequence[Taxed]) -> list[DocumentLine]:
     return [DocumentLine(LineKind.AMOUNT, one) for one in parts if one.gross]
 
 
-def _refunded_goods(refund: Refund | None, order: Order) -> tuple[str, ...]:
-    if refund is None:
+def _refunded_goods(grant: Grant | None, order: Order) -> tuple[str, ...]:
+    if grant is None:
         return ()
     names = {line.sku: line.name for line in order.lines}
-    return tuple(f"{one.quantity} × {names[one.sku]}" if one.quantity else names[one.sku] for one in refund.lines)
+    return tuple(f"{one.quantity} × {names[one.sku]}" if one.quantity else names[one.sku] for one in grant.lines)

@@ -46,7 +46,7 @@ from services.orders.records.invoices import (
     issue_job,
     summary_key,
 )
-from services.orders.records.orders import decode_order, decode_refund, order_key, part_key
+from services.orders.records.orders import decode_grant, decode_order, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
@@ -83,7 +83,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
     causes = await readable(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
-    keys.update(part_key("refund", cause.order_id, cause.refund) for cause in causes if cause.refund)
+    keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
     found = {record.key: record.value for record in await store.get_many(keys) if record is not None}
     earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
@@ -93,8 +93,8 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         if len(before) < cause.place - 1:
             raise LookupError("an earlier document of the order has failed, or is damaged")
         order = decode_order(found[order_key(cause.order_id)])
-        refund = decode_refund(found[part_key("refund", order.id, cause.refund)]) if cause.refund else None
-        document = document_of(cause, counter, settings, order, refund, before)
+        grant = decode_grant(found[part_key("grant", order.id, cause.refund)]) if cause.refund else None
+        document = document_of(cause, counter, settings, order, grant, before)
         before.append(document.summary)
         return document
 

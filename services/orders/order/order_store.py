@@ -1,4 +1,4 @@
-"""Reads and changes orders with their parts: payments, refunds, shipments and returns.
+"""Reads and changes orders with their parts: payments, grants, refunds, shipments and returns.
 
 A change reads the order, applies a rule to a draft (`rules/draft.py`), and commits the draft in one transaction. If the
 order was changed concurrently, the commit fails and the change is retried (compare-and-set).
@@ -99,7 +99,7 @@ class OrderStore:
         return found
 
     async def read_part_for(self, caller: Caller, order_id: int, kind: type[Part], number: int) -> tuple[bytes, int]:
-        """Return the body of one refund, shipment or return of an order that the caller may read, and its
+        """Return the body of one grant, refund, shipment or return of an order that the caller may read, and its
         revision. Raises `Problem` `not_found`."""
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
         order, part = await self._store.get_many(keys)

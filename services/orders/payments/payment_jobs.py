@@ -32,7 +32,6 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.migrations import is_unmigrated
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
@@ -63,7 +62,7 @@ from services.orders.providers.provider import (
 from services.orders.providers.rate_limit import Pace
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
-from services.orders.rules import payment_rules, reconciliation_rules
+from services.orders.rules import payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
     PAYMENT_JOB,
@@ -208,7 +207,7 @@ class PaymentJobs:
             join(found.order.trace)
             payment = found.payments[attempt]
             # Before its migration, an order would count a chargeback twice. The migration writes this job again.
-            if not _may_change_at_provider(payment) or is_unmigrated(found):
+            if not _may_change_at_provider(payment) or found.order.is_unmigrated:
                 break
             try:
                 charge = await self._present_charge(payment)
@@ -223,7 +222,7 @@ class PaymentJobs:
                 return
             draft = Draft(found, now_ms())
             for number, code in failures.items():
-                payment_rules.refund_failed(draft, number, code)
+                refund_rules.refund_failed(draft, number, code)
             if charge is not None and not failures:  # the charge may be older than a failure. Another job reads it anew
                 reconciliation_rules.reconcile(draft, attempt, charge)
             if await run.finish([draft.unchanged], draft.operations()):
@@ -364,6 +363,8 @@ class PaymentJobs:
         if found is None or asked is None or asked.state is not RefundState.PENDING:
             await run.finish()
             return
+        if found.order.is_unmigrated:
+            raise Again(PAYMENT_MOVED)
         join(found.order.trace)
         payment = found.payments[asked.attempt]
         request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
@@ -377,15 +378,13 @@ class PaymentJobs:
         def decide(draft: Draft) -> None:
             match result:
                 case Succeeded() | Pending() if result.refund_amount not in (None, asked.amount):
-                    payment_rules.refund_failed(draft, number, KEY_REUSED)  # the reconciliation records the other one
+                    refund_rules.refund_failed(draft, number, KEY_REUSED)  # the reconciliation records the other one
                 case Succeeded():
-                    payment_rules.refund_succeeded(draft, number, result.refund)
+                    refund_rules.refund_succeeded(draft, number, result.refund)
                 case Declined():
-                    payment_rules.refund_failed(draft, number, result.code)
+                    refund_rules.refund_failed(draft, number, result.code)
                 case ProviderRefused():
-                    payment_rules.refund_failed(draft, number, PROVIDER_REFUSED)
-                case _ if payment.flow.is_by_hand:
-                    payment_rules.leave_to_staff(draft, number)
+                    refund_rules.refund_failed(draft, number, PROVIDER_REFUSED)
                 case _:
                     raise Again(PROVIDER_PENDING)
 

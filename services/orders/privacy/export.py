@@ -22,6 +22,7 @@ from services.contracts.invoices import DocumentBody
 from services.contracts.orders import (
     ContactBody,
     EventBody,
+    GrantBody,
     LineItem,
     OrderBody,
     PaymentBody,
@@ -85,6 +86,7 @@ class OrderExport(Struct, frozen=True):
     order: OrderBody
     contact: ContactBody | None
     payments: list[PaymentBody]
+    grants: list[GrantBody]
     refunds: list[RefundBody]
     shipments: list[ShipmentBody]
     returns: list[ReturnBody]
@@ -184,6 +186,7 @@ class ExportEndpoints:
             order_of(order),
             contact_body(order.id, await self._personal.decode(ShipTo, address.value)) if address else None,
             [payment_body(one) for one in found.payments.values()],
+            [body_of(GrantBody, one) for one in found.grants.values()],
             [body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer],
             [body_of(ShipmentBody, one) for one in found.shipments.values()],
             [body_of(ReturnBody, one) for one in found.returns.values()],

@@ -1,8 +1,8 @@
 """Offline payment methods: bank transfer and cash on delivery. Staff record the payments manually.
 
 These adapters are stateless, and make no external calls. The shop's own records are the source of truth: staff mark a
-payment as paid (`payment_rules.mark_paid`), and a refund waits until staff have sent the money
-(`payment_rules.settle_outside`).
+payment as paid (`payment_rules.mark_paid`), and a grant stays open until they have sent the money
+(`refund_rules.pay_out`).
 
 | variable | says |
 |---|---|
@@ -29,7 +29,6 @@ from services.orders.providers.provider import (
     InvalidWebhook,
     Lookup,
     Method,
-    Pending,
     ProviderRefused,
     Refund,
     RequiresAction,
@@ -60,7 +59,7 @@ class _ByHand:
         return Succeeded(Charge(request.charge, "", 0, 0, 0, is_voided=True))
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
-        return Pending(request.charge)
+        raise ProviderRefused("by_hand", "Staff send this refund")
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         return None

@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import HoldReason, PaymentFlow
+from services.contracts.prices import half_up
 from services.orders.providers.provider import (
     LIST_MAX,
     Ability,
@@ -219,11 +220,13 @@ class _Dispute(_Object, frozen=True, kw_only=True):
     balance_transactions: list[_Movement]
 
     @property
-    def has_money(self) -> bool:
-        """Whether the bank has the money. For another status, such as `prevented`, the shop's balance tells."""
-        if self.status in _DISPUTES_WITH_MONEY + _DISPUTES_WITHOUT:
-            return self.status in _DISPUTES_WITH_MONEY
-        return sum(one.amount for one in self.balance_transactions) < 0
+    def taken(self) -> int:
+        """The part of `amount` that the bank has. Stripe may return a part even of a lost dispute, for example one that
+        was refunded before. Balance transactions are in the shop's currency, so only their proportion is used."""
+        withdrawn = -sum(one.amount for one in self.balance_transactions if one.amount < 0)
+        if self.status in _DISPUTES_WITHOUT or not withdrawn:
+            return self.amount if self.status in _DISPUTES_WITH_MONEY else 0
+        return half_up(self.amount * max(0, -sum(one.amount for one in self.balance_transactions)), withdrawn)
 
 
 class _Subject(_Object, frozen=True, kw_only=True):
@@ -613,9 +616,9 @@ class StripeProvider:
                 refunded = sum(one.amount for one in await self._refunds_of(intent.id) if one.state != "failed")
             if intent.latest_charge.disputed:
                 pages = _each(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
-                taken = [one async for page in pages for one in page if one.has_money]
-                disputed = sum(one.amount for one in taken)
-                lost = sum(one.amount for one in taken if one.status not in _DISPUTES_OPEN)
+                disputes = [one async for page in pages for one in page]
+                disputed = sum(one.taken for one in disputes)
+                lost = sum(one.taken for one in disputes if one.status not in _DISPUTES_OPEN)
         try:
             return Charge(
                 intent.id,

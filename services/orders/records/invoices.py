@@ -14,6 +14,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Protocol
 
@@ -25,9 +26,10 @@ import kvstore
 from services.contracts import credit
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
+from services.contracts.orders import RefundOrigin
 from services.contracts.prices import Taxed
 from services.contracts.states import RefundState
-from services.orders.records.orders import Order, Payment, Refund, ShipTo
+from services.orders.records.orders import Grant, Order, Payment, Refund, ShipTo
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of
 from services.shared.work import jobs
@@ -46,7 +48,6 @@ REISSUES_MAX: Final = 5
 OUTSIDE: Final = "outside"  # in the place of a provider
 # All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
 _SHARED_MS: Final = 250
-_GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 
 
 class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):
@@ -79,8 +80,8 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
-    these fields of each line at that moment, or are empty without cancelled units. `by_rate` is the refund's split
-    then. `edition` is the order's."""
+    these fields of each line at that moment, or are empty without cancelled units. `refund` is the number of a
+    grant, and `by_rate` its split. `edition` is the order's."""
 
     kind: DocumentKind
     order_id: int
@@ -137,6 +138,8 @@ class Books(Protocol):
     @property
     def payments(self) -> Mapping[int, Payment]: ...
     @property
+    def grants(self) -> Mapping[int, Grant]: ...
+    @property
     def refunds(self) -> Mapping[int, Refund]: ...
 
 
@@ -154,12 +157,12 @@ def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, n
     """Yield the documents that replace the invoices so far, which are for `invoiced` minor units, by one for all money
     of the payment. The credit notes in `books` are replaced too, so that they refer to the new invoice and have its tax
     rates. `old` and `new` are the editions."""
-    given = [one for one in books.refunds.values() if one.state in _GIVEN]
+    given = [one for one in books.grants.values() if one.is_valid]
     where = payment.provider, payment.charge
-    yield from (_of_refund(DocumentKind.CORRECTION, one, books, old) for one in given)
+    yield from (_of_grant(DocumentKind.CORRECTION, one, books, old) for one in given)
     yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where, edition=old)
     yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *where, edition=new)
-    yield from (_of_refund(DocumentKind.CREDIT_NOTE, one, books, new) for one in given)
+    yield from (_of_grant(DocumentKind.CREDIT_NOTE, one, books, new) for one in given)
 
 
 def _moved(old: Books, new: Books) -> Iterator[Cause]:
@@ -173,13 +176,15 @@ def _moved(old: Books, new: Books) -> Iterator[Cause]:
             yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *where)
         if twice := payment.given_twice - (was.given_twice if was else 0):
             yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
-    for number, refund in new.refunds.items():
-        before = old.refunds.get(number)
-        if before is not None and before.state is refund.state:
-            continue
-        for kind, one in ((DocumentKind.CORRECTION, before), (DocumentKind.CREDIT_NOTE, refund)):
-            if one is not None and one.state in _GIVEN:
-                yield _of_refund(kind, one, new)
+    if new.grants:
+        before, after = ({number for number, one in side.grants.items() if one.is_valid} for side in (old, new))
+        yield from (_of_grant(DocumentKind.CORRECTION, new.grants[one], new) for one in sorted(before - after))
+        yield from (_of_grant(DocumentKind.CREDIT_NOTE, new.grants[one], new) for one in sorted(after - before))
+        was_adjusted, adjusted = _adjustments(old), _adjustments(new)
+        for where in adjusted | was_adjusted:
+            if change := adjusted[where] - was_adjusted[where]:
+                kind = DocumentKind.ADJUSTMENT_IN if change > 0 else DocumentKind.ADJUSTMENT_OUT
+                yield Cause(kind, new.order.id, abs(change), *where)
     for news, amount in new.order.disputes.news_since(old.order.disputes):
         payment = new.payments[new.order.live_payment]
         yield Cause(DocumentKind(news), payment.order_id, amount, payment.provider, payment.charge)
@@ -189,13 +194,25 @@ def _is_paid(order: Order) -> bool:
     return order.captured + sum(line.uncharged for line in order.lines) >= order.total
 
 
-def _of_refund(kind: DocumentKind, refund: Refund, books: Books, edition: int = 0) -> Cause:
-    where = _way_of(refund, books.payments[refund.attempt])
-    return Cause(kind, refund.order_id, refund.amount, *where, refund.number, refund.by_rate, edition=edition)
+def _of_grant(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) -> Cause:
+    payment = books.payments[books.order.live_payment]
+    where = payment.provider, payment.charge
+    return Cause(kind, grant.order_id, grant.amount, *where, grant.number, grant.by_rate, edition=edition)
 
 
-def _way_of(refund: Refund, payment: Payment) -> tuple[str, str]:
-    """Return the provider and the charge on whose books a refund is."""
-    if refund.state is RefundState.SETTLED_OUTSIDE:
-        return OUTSIDE, ""
-    return (credit.PROVIDER, "") if refund.to_credit else (payment.provider, payment.charge)
+def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
+    """Return the sum of the adjustments for each provider and charge. A credit note is booked on the payment's charge,
+    but its money may be paid elsewhere, or may have been booked already as a dispute."""
+    sums: defaultdict[tuple[str, str], int] = defaultdict(int)
+    if books.grants:
+        payment = books.payments[books.order.live_payment]
+        charge = payment.provider, payment.charge
+        sums[charge] = sum(one.set_off for one in books.grants.values())
+        for one in books.refunds.values():
+            amount = 0 if one.state is RefundState.FAILED else one.amount
+            if one.origin is not RefundOrigin.SHOP:
+                sums[charge] -= amount
+            elif one.to_credit or (one.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
+                sums[charge] += amount
+                sums[credit.PROVIDER if one.to_credit else OUTSIDE, ""] -= amount
+    return sums

@@ -15,16 +15,17 @@
 | `order-event/{order}/{seq}` | `EventRecord`, without those that are derived from the order: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
-| `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
+| `grant/{order}/{n}`, `refund/{order}/{n}` | `Grant`, `Refund` |
+| `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
 | `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `jobs.py` |
 
-The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
-digits in keys, so that they sort. The `machine` of a part is its state machine. Its noun, such as `payment`, begins the
-part's key.
+The *parts* of an order are its payments, grants, refunds, shipments and returns. Their numbers begin with 1, and have
+six digits in keys, so that they sort. The `machine` of a part is its state machine. Its noun, such as `payment`, begins
+the part's key.
 
 Some records leave out the fields that have their default value. So a default must never change.
 
@@ -45,6 +46,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.orders import (
     CaptureMode,
     Disputes,
+    GrantOrigin,
     HoldReason,
     LineItem,
     PaymentFlow,
@@ -54,10 +56,12 @@ from services.contracts.orders import (
 )
 from services.contracts.prices import Quote, Taxed, price_without
 from services.contracts.states import (
+    GRANT,
     PAYMENT,
     REFUND,
     RETURN,
     SHIPMENT,
+    GrantState,
     OrderState,
     PaymentState,
     RefundState,
@@ -71,6 +75,7 @@ from services.shared.store.sealing import Personal
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
 PAYING_MS: Final = 5 * 60_000  # enough time to type a card into the provider's page, and to confirm it at the bank
 SMALL_UNITS: Final = 20  # of an order. A private customer seldom buys more, also in a flash sale
+NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a refund of 2.0.0 that waited for staff
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
@@ -108,7 +113,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `written_off`: units that broke or went missing in the shop, and were cancelled. They have left the stock.
     - `uncharged`: the part of `total` that was never captured, because units were cancelled before.
     - `refunded_open`: units that were refunded, and then did not arrive. They can only be cancelled. After that they
-      count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
+      count as `refunded_cancelled`. A grant may be withdrawn, so rules ask `Granted` (`refund_parts.py`).
     - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
       this line changes the stock, even if it is counted later.
     - `needs_shipping`: false if the line has no part in the shipping costs.
@@ -170,9 +175,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       of the refunded money or of the attention codes. The expected response to a capture or refund does not count.
     - `stock`: the figure of the stock in which the unshipped units count.
     - `live_payment`: the attempt of the live payment, or 0.
-    - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
+    - `payments`, `grants`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
-    - `withheld`: what staff have kept of the price of returned units, as item and amount (`failed_refunds.py`).
+    - `outstanding`: the money that the shop has granted, and for which no refund is pending or paid.
     - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with spaces between
       them. The reasons of a hold are among them.
@@ -237,7 +242,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     changes: int = 0
     text_key: bytes = b""
     metadata: dict[str, str] = {}
-    withheld: tuple[tuple[int, int], ...] = ()
+    grants: int = 0
+    outstanding: int = 0
 
     @property
     def version(self) -> str:
@@ -304,11 +310,13 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def owes_refund(self) -> bool:
-        """Whether the shop may still have to reach the customer about money: a refund is pending, or has failed and
-        staff have not dealt with that, or the order has ended without goods and the shop still has money of it."""
-        if self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED):
-            return self.refundable > 0 or self.refunds_pending > 0
-        return self.refunds_pending > 0 or "refund_failed" in self.attention_codes
+        """Whether the shop may still have to reach the customer about money."""
+        return bool(self.outstanding or self.refunds_pending or self.is_unmigrated)
+
+    @property
+    def is_unmigrated(self) -> bool:
+        """Whether an earlier release has refunded it, and `old_refunds.py` has not recorded its grants yet."""
+        return bool(self.refunds and not self.grants)
 
     @property
     def first_state(self) -> OrderState:
@@ -426,17 +434,47 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.attempt
 
 
-class Refund(Struct, frozen=True, tag_field="v", tag=1):
-    """Money that goes back to the customer.
+class Grant(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """An amount that the shop owes the customer (`refund_rules.py`). `GrantBody` describes the fields. `is_migrated`:
+    `old_refunds.py` made it, so its history does not begin with `approved`."""
 
-    - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
-    - `note`: how staff gave the money back by other means, or why it came back.
-    - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
-    - `to_credit`: the customer gets store credit. So the refund is not on the books of the payment's provider.
-    - `request_key`: if `origin` is not the shop, the key was never sent.
-    - `repeats`: what it pays of failed refunds, each as their number, item and amount (`failed_refunds.py`).
-    - `ever_by_others`: the money of all external refunds and disputes before this refund.
-    """
+    machine: ClassVar[StateMachine[Any, Any]] = GRANT
+
+    order_id: int
+    number: int
+    state: GrantState
+    origin: GrantOrigin
+    amount: int
+    currency: str
+    reason: str
+    created_ms: int
+    updated_ms: int
+    lines: tuple[RefundLine, ...] = ()
+    shipping: tuple[Taxed, ...] = ()
+    by_rate: tuple[Taxed, ...] = ()
+    return_number: int = 0
+    paid_out: int = 0
+    set_off: int = 0
+    note: str = ""
+    is_migrated: bool = False
+
+    @property
+    def is_valid(self) -> bool:
+        return self.state is not GrantState.WITHDRAWN
+
+    @property
+    def outstanding(self) -> int:
+        return self.amount - self.paid_out - self.set_off if self.is_valid else 0
+
+    @property
+    def is_goodwill(self) -> bool:
+        """Whether it is for something other than goods or shipping, such as a late parcel."""
+        return self.origin is not GrantOrigin.PROVIDER and not (self.lines or self.shipping)
+
+
+class Refund(Struct, frozen=True, tag_field="v", tag=1):
+    """Money that goes back to the customer. `RefundBody` describes the fields. `request_key` was never sent if the
+    refund was made at the provider, or outside the shop."""
 
     machine: ClassVar[StateMachine[Any, Any]] = REFUND
 
@@ -450,28 +488,17 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     request_key: str
     created_ms: int
     updated_ms: int
-    return_number: int = 0
+    grant: int = 0
     provider_id: str = ""
     failure: str = ""
     note: str = ""
     origin: RefundOrigin = RefundOrigin.SHOP
     to_credit: bool = False
-    lines: tuple[RefundLine, ...] = ()
-    shipping: tuple[Taxed, ...] = ()
-    by_rate: tuple[Taxed, ...] = ()
-    repeats: tuple[tuple[int, int, int], ...] = ()
-    ever_by_others: int = 0
-
-    @property
-    def is_goodwill(self) -> bool:
-        """Whether the shop gave the money for something else than goods or shipping: a parcel came late, for example.
-        The customer keeps it even if the goods are returned."""
-        return self.origin is RefundOrigin.SHOP and not (self.lines or self.shipping)
 
     @property
     def is_for_customer(self) -> bool:
-        """Whether customers see it. They do not see a refund that `migrations.py` has replaced by a dispute."""
-        return self.origin is not RefundOrigin.CHARGEBACK
+        """Whether customers see it. They do not see a refund that `old_refunds.py` has replaced."""
+        return self.origin is not RefundOrigin.CHARGEBACK and self.failure != NOW_A_GRANT
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):
@@ -515,7 +542,7 @@ _RETURN_WAITS: Final = {
 class Return(Struct, frozen=True, tag_field="v", tag=1):
     """Goods that a customer sends back, perhaps in several parcels. `lines` are the units that the customer announced.
     `received` are those that arrived. `restocked` are those that can be sold again; the others were
-    scrapped. `refund_number` is the newest refund for the return: each parcel has at most one."""
+    scrapped. `grant_number` is the newest grant for the return: each parcel has at most one."""
 
     machine: ClassVar[StateMachine[Any, Any]] = RETURN
 
@@ -528,7 +555,7 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
     updated_ms: int
     note: str = ""
     restocked: tuple[LineItem, ...] = ()
-    refund_number: int = 0
+    grant_number: int = msgspec.field(default=0, name="refund_number")
     received: tuple[LineItem, ...] = ()
 
     @property
@@ -542,7 +569,7 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
         return _RETURN_WAITS.get(self.state)
 
 
-Part = Payment | Refund | Shipment | Return
+Part = Payment | Grant | Refund | Shipment | Return
 P = TypeVar("P", bound=Part)
 
 
@@ -588,14 +615,19 @@ class InboxMark(Struct, frozen=True, tag_field="v", tag=1):
 
 decode_order = msgspec.json.Decoder(Order).decode
 decode_payment = msgspec.json.Decoder(Payment).decode
+decode_grant = msgspec.json.Decoder(Grant).decode
 decode_refund = msgspec.json.Decoder(Refund).decode
 decode_shipment = msgspec.json.Decoder(Shipment).decode
 decode_return = msgspec.json.Decoder(Return).decode
 decode_proof = msgspec.json.Decoder(Proof).decode
 decode_event = msgspec.json.Decoder(EventRecord).decode
 DECODERS: Final[dict[type[Part], Callable[[bytes], Part]]] = {
-    Payment: decode_payment, Refund: decode_refund, Shipment: decode_shipment, Return: decode_return,
-}  # fmt: skip
+    Payment: decode_payment,
+    Grant: decode_grant,
+    Refund: decode_refund,
+    Shipment: decode_shipment,
+    Return: decode_return,
+}
 
 
 def order_key(order_id: int) -> bytes:
@@ -672,7 +704,7 @@ def event_key(order_id: int, seq: int) -> bytes:
 
 
 def part_prefix(kind: str, order_id: int) -> bytes:
-    """Return the prefix of an order's parts of one kind: `payment`, `refund`, `shipment` or `return`."""
+    """Return the prefix of an order's parts of one kind, such as `payment`."""
     return b"orders/%b/%d/" % (kind.encode(), order_id)
 
 

@@ -15,7 +15,7 @@ from msgspec import Struct, ValidationError, convert
 
 import kvstore
 from services.contracts import events
-from services.orders.records.orders import Order, Part, Payment, Refund
+from services.orders.records.orders import Grant, Order, Part, Payment, Refund
 from services.orders.records.products import Product
 from services.shared.events.log import EventLog, Happened
 from services.shared.store.owners import Service
@@ -65,7 +65,7 @@ def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) ->
         data["metadata"] = order.metadata
     if isinstance(part, Payment):
         data |= {"attempt": part.attempt, "amount": part.amount, "captured": part.captured, "currency": part.currency}
-    elif isinstance(part, Refund):
+    elif isinstance(part, Grant | Refund):
         data |= {"number": part.number, "amount": part.amount, "currency": part.currency}
     elif part is not None:
         data |= {"number": part.number, "lines": part.lines}

@@ -13,13 +13,16 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from services.contracts.orders import (
     ActionBody,
+    Balance,
     CaptureMode,
     ContactBody,
+    GrantBody,
     LineItem,
     OrderAction,
     OverviewBody,
     PackingSlipBody,
     PaymentFlow,
+    Payout,
     RefundBody,
     ReturnBody,
     ShipmentBody,
@@ -28,12 +31,11 @@ from services.contracts.orders import (
 from services.contracts.states import OrderState
 from services.orders.providers.provider import Ability, Method
 from services.orders.records.restores import Restore
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, staff_rights
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, staff_rights
 from services.orders.rules.bodies import order_of, payment_body, visible
 from services.orders.rules.draft import Draft, FullOrder
-from services.orders.rules.failed_refunds import still_owed
 from services.orders.rules.next_steps import turns_of
-from services.orders.rules.refund_parts import Refunded
+from services.orders.rules.refund_parts import Granted
 from services.shared.problems import Problem
 from services.shared.store.records import body_of
 
@@ -42,6 +44,11 @@ T = TypeVar("T")
 
 # A payment method that no payment has used, and that takes any amount.
 _ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
+_PAYOUTS = {
+    Payout.PROVIDER: OrderAction.RETRY_REFUND,
+    Payout.STORE_CREDIT: OrderAction.PAY_AS_CREDIT,
+    Payout.OUTSIDE: OrderAction.SETTLE_OUTSIDE,
+}
 
 
 def overview_of(
@@ -49,30 +56,33 @@ def overview_of(
 ) -> OverviewBody:
     """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
     trials = _Trials(found, now_ms, restore)
-    rests = still_owed(Draft(found, now_ms))
-    owed = tuple(one for one in found.refunds if trials.allows(payment_rules.settle_outside, one, "", rests[one]))
-    owed_rest = min(rests.total(), found.order.refundable) - sum(rests[one] for one in owed)
     trials.needs_colleague = needs_colleague
     actions = list(_of_customers(trials))
     if is_staff:
-        actions += [*_with_money(trials), *_with_goods(trials), *_with_parcels(trials)]
-        actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed if not needs_colleague]
+        actions += [*_with_money(trials), *_with_refunds(trials), *_with_goods(trials), *_with_parcels(trials)]
     return OverviewBody(
         order=order_of(found.order),
         payments=[payment_body(visible(one, is_staff=is_staff)) for one in found.payments.values()],
+        grants=[body_of(GrantBody, one) for one in found.grants.values()],
         refunds=[body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer or is_staff],
         shipments=[body_of(ShipmentBody, visible(one, is_staff=is_staff)) for one in found.shipments.values()],
         returns=[body_of(ReturnBody, visible(one, is_staff=is_staff)) for one in found.returns.values()],
         actions=actions,
         turns=list(turns_of(found)),
         shipping_hold=_shipping_hold(trials, is_staff=is_staff),
-        owed_refunds=owed,
-        owed_rest=max(0, owed_rest),
+        balance=_balance_of(found),
         disputes=found.order.disputes if is_staff else None,
         has_documents=found.order.documents > 0,
         version=found.order.version,
         needs_colleague=needs_colleague,
     )
+
+
+def _balance_of(found: FullOrder) -> Balance:
+    order, grants = found.order, list(found.grants.values())
+    granted, pending, owed = sum(one.amount for one in grants if one.is_valid), order.refunds_pending, order.outstanding
+    unassigned = refund_rules.unassigned(order, grants)
+    return Balance(order.captured, granted, granted - pending - owed, pending, owed, unassigned)
 
 
 def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore) -> PackingSlipBody:
@@ -93,7 +103,7 @@ class _Trials:
         self.restore = restore
         self._now_ms = now_ms
         self.needs_colleague = False
-        self.refunded = Refunded(Draft(found, now_ms))
+        self.granted = Granted(found.order, found.grants.values())
 
     def results(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
@@ -138,30 +148,39 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
         yield ActionBody(OrderAction.WRITE_OFF)
     if trials.allows(Draft.reissue_invoice, b""):
         yield ActionBody(OrderAction.REISSUE_INVOICE)
+
+
+def _with_refunds(trials: _Trials) -> Iterator[ActionBody]:
+    for number, grant in trials.found.grants.items():
+        for via, action in _PAYOUTS.items():
+            if trials.allows(refund_rules.pay_out, number, via):
+                yield ActionBody(action, number, amount=grant.outstanding)
+        if trials.allows(refund_rules.withdraw_grant, number, ""):
+            yield ActionBody(OrderAction.WITHDRAW_GRANT, number, amount=grant.outstanding)
     for number in trials.found.refunds:
-        if trials.allows(payment_rules.mark_failed, number, ""):
+        if trials.allows(refund_rules.mark_failed, number, ""):
             yield ActionBody(OrderAction.MARK_FAILED, number)
     order = trials.found.order
-    if trials.allows(payment_rules.refund, None, ""):
-        refunded = trials.refunded
+    if trials.allows(refund_rules.refund, None, "", in_addition=True):
+        granted = trials.granted
         units = tuple(
-            LineItem(line.sku, 0 if line.missed else line.shipped - refunded.shipped_units(line))
+            LineItem(line.sku, 0 if line.missed else line.shipped - granted.shipped_units(line))
             for line in order.lines
-            if refunded.left(line)
+            if granted.left(line)
         )
-        has_parts = order.captured >= order.owed and trials.allows(payment_rules.check_refund_count)
+        has_parts = order.captured >= order.owed
         yield ActionBody(
             OrderAction.REFUND,
             lines=units if has_parts else (),
-            amount=order.refundable,
-            shipping=refunded.shipping_left if has_parts else 0,
+            amount=granted.ungranted,
+            shipping=granted.shipping_left if has_parts else 0,
         )
 
 
 def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
     """Return the units that can be shipped now."""
     lines = trials.found.order.lines
-    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
+    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.granted.shippable(line)))
     return paid if paid and not trials.restore.is_open and trials.allows(fulfilment_rules.ship, paid, "", "") else ()
 
 
@@ -209,6 +228,6 @@ def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     is_unpaid = order.state is OrderState.PENDING_PAYMENT
     if trials.restore.doubts(order.id) if is_unpaid else is_staff and trials.restore.is_open:
         return ShippingHold.RESTORED
-    if not any(line.open and not trials.refunded.shippable(line) for line in order.lines):
+    if not any(line.open and not trials.granted.shippable(line) for line in order.lines):
         return None
     return ShippingHold.DISPUTED if order.disputes.taken and not order.refundable else ShippingHold.REFUNDED

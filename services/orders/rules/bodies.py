@@ -14,6 +14,7 @@ from services.contracts.orders import (
     EventBody,
     EventDetails,
     FulfilmentStatus,
+    GrantBody,
     OrderBody,
     OrderLineBody,
     PaymentBody,
@@ -25,6 +26,7 @@ from services.contracts.orders import (
 from services.contracts.states import OrderState
 from services.orders.records.orders import (
     EventRecord,
+    Grant,
     Order,
     OrderLine,
     Part,
@@ -156,12 +158,17 @@ def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
     return encode(paid)
 
 
-_PARTS: Final[dict[type[Part], type[Struct]]] = {Refund: RefundBody, Shipment: ShipmentBody, Return: ReturnBody}
+_PARTS: Final[dict[type[Part], type[Struct]]] = {
+    Grant: GrantBody,
+    Refund: RefundBody,
+    Shipment: ShipmentBody,
+    Return: ReturnBody,
+}
 
 
 def visible(part: P, *, is_staff: bool) -> P:
     """Return a part as the caller may see it. The bank statement, and what can be sold again, are only for staff."""
-    if is_staff or isinstance(part, Refund):
+    if is_staff or isinstance(part, Grant | Refund):
         return part
     return replace(part, reference="") if isinstance(part, Payment) else replace(part, restocked=())
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from services.contracts.orders import LineItem, RefundLine
+from services.contracts.orders import LineItem
 from services.contracts.prices import units_of
 from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
-from services.orders.rules import payment_rules
+from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
 from services.orders.rules.fulfilment_rules import checked
-from services.orders.rules.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem
 
 
@@ -60,30 +59,28 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
-    overpaid_before = overpaid(draft)
     not_captured = max(0, draft.order.owed - draft.order.captured)
-    changed, units = [], []
+    changed = []
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     # The units without stock are cancelled first: there may be none to replace them.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
     back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
     sellable = {line.sku: quantity for line, quantity in back}
-    refunded = Refunded(draft)
+    granted = refund_rules.granted_of(draft)
     for line, quantity in goods:
-        paid_back = min(quantity, refunded.open_units(line))
+        paid_back = min(quantity, granted.open_units(line))
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
         uncharged = min(not_captured, units_of(line, line.cancelled, quantity).gross)
         not_captured -= uncharged
-        units.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
         changed.append(
             replace(
                 line,
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
                 missed=max(0, line.missed - quantity),
-                refunded_open=refunded.open_units(line) - paid_back,
+                refunded_open=granted.open_units(line) - paid_back,
                 refunded_cancelled=line.refunded_cancelled + paid_back,
                 uncharged=line.uncharged + uncharged,
                 written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
@@ -93,11 +90,10 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "These are all lines: cancel the order instead")
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
-    excess = payment_rules.refund_due(draft, overpaid_before)
-    if excess > 0:
-        if any(line.open for line in changed):
-            payment_rules.check_refund_count(draft)
-        payment_rules.give_back(draft, excess, payment_rules.REASON_CANCELLED, Refunded(draft).unpaid(units))
+    due = refund_rules.granted_of(draft).due(granted)
+    if (amount := min(due.amount, granted.ungranted)) and any(line.open for line in changed):
+        refund_rules.check_grant(draft, amount)
+    refund_rules.grant_cancelled(draft, due, amount)
     payment_rules.release(draft)
     settle(draft)
 

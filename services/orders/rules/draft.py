@@ -1,8 +1,8 @@
 """A draft is the next state of an order, built in memory and then written in one transaction.
 
-1. An order and its *parts* (payments, refunds, shipments and returns) are read at one revision (`FullOrder`).
+1. An order and its *parts* (payments, grants, refunds, shipments, returns) are read at one revision (`FullOrder`).
 2. A `Draft` is made from them. Rules change the draft: `payment_rules.py`, `fulfilment_rules.py`,
-   `cancellation_rules.py`, `reconciliation_rules.py`.
+   `cancellation_rules.py`, `refund_rules.py`, `reconciliation_rules.py`.
 3. One transaction writes the draft's `operations`, on the condition `unchanged`: nobody has changed the order since it
    was read. This is optimistic concurrency control.
 
@@ -54,6 +54,7 @@ from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
     EventRecord,
+    Grant,
     Order,
     OrderLine,
     P,
@@ -68,6 +69,7 @@ from services.orders.records.orders import (
     StockHeld,
     address_key,
     attention_key,
+    decode_grant,
     decode_payment,
     decode_refund,
     decode_return,
@@ -129,6 +131,7 @@ class FullOrder(Struct, frozen=True):
     returns: dict[int, Return]
     has_address: bool
     address: bytes = b""
+    grants: dict[int, Grant] = {}
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
@@ -150,6 +153,7 @@ def other_parts(order: Order) -> dict[type[Part], bytes]:
     """Return the key prefixes of the parts that `usual_keys` does not cover."""
     counts: dict[type[Part], int] = {
         Payment: order.payments - 1, Refund: order.refunds, Shipment: order.shipments, Return: order.returns,
+        Grant: order.grants,
     }  # fmt: skip
     return {kind: part_prefix(kind.machine.noun, order.id) for kind, count in counts.items() if count > 0}
 
@@ -167,6 +171,7 @@ def full_order(
         {part.number: part for part in (decode_return(record.value) for record in parts.get(Return, ()))},
         bool(address),
         address,
+        {part.number: part for part in (decode_grant(record.value) for record in parts.get(Grant, ()))},
     )
 
 
@@ -209,6 +214,7 @@ class Draft:
         self._actor = actor
         self.order = before.order
         self.payments = dict(before.payments)
+        self.grants = dict(before.grants)
         self.refunds = dict(before.refunds)
         self.shipments = dict(before.shipments)
         self.returns = dict(before.returns)
@@ -273,7 +279,7 @@ class Draft:
         self.add_event(f"order.{state}", **data)
 
     def find(self, kind: type[P], number: int) -> P:
-        """Return a payment, refund, shipment or return. Raises `Problem` `not_found`."""
+        """Return a part of the order. Raises `Problem` `not_found`."""
         found = parts_of(self, kind).get(number)
         if found is None:
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
@@ -298,6 +304,8 @@ class Draft:
             if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in OPEN:
                 self._list_if_declined(part)
             self._follow(part)
+        elif isinstance(part, Grant):
+            self.set(outstanding=sum(one.outstanding for one in self.grants.values()))
         elif isinstance(part, Return):
             self.set(return_status=self.returns[max(self.returns)].state)
             self._index_returns()
@@ -505,11 +513,14 @@ class Draft:
         """Return the writes of the change. The list is empty if nothing has changed."""
         if self.order is self._before.order and not self._writes:
             return []
+        if self._before.order.is_unmigrated:  # it was skipped as damaged, or was just restored
+            raise Problem("contended", "The refunds of this order are not migrated yet: try again in a minute")
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_contact()
         reservation = self.order.reservation if self.order.is_unpaid else None
         order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self._before.order
-        has_gone_back = order.refunded != before.refunded or order.disputes is not before.disputes
+        has_gone_back = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
+        has_gone_back |= order.disputes is not before.disputes
         if self._actor or has_gone_back or order.needs_attention != before.needs_attention:
             order = replace(order, changes=order.changes + 1)
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
@@ -648,6 +659,13 @@ def payment_subject(order_id: int, attempt: int) -> str:
     return f"{order_id}-{attempt}"
 
 
+def reconcile_soon(draft: Draft, attempt: int) -> None:
+    """Schedule a reconciliation of the payment with the provider's charge (`reconciliation_rules.py`). While a refund
+    is pending, an external refund cannot be distinguished from it. And a refund may have failed because somebody else
+    gave the money back."""
+    draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
+
+
 def settle(draft: Draft) -> None:
     """Apply the consequences of a change: expiry becomes due again, a cancelling order is cancelled, a confirmed one
     completed. Rules that change money or goods end with this."""
@@ -661,7 +679,7 @@ def settle(draft: Draft) -> None:
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:
-        if (payment is None or taken) and not order.refundable:
+        if (payment is None or taken) and (order.has_open_dispute or not order.outstanding):
             draft.hold_stock_as(StockHeld.NONE)
             draft.advance(OrderEvent.SETTLE)
     elif order.state is OrderState.CONFIRMED:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import HoldReason, LineItem, RefundLine, added
+from services.contracts.orders import GrantOrigin, HoldReason, LineItem, added
 from services.contracts.states import (
     RETURN,
     SHIPMENT,
@@ -20,9 +20,8 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.orders.records.orders import OrderLine, Return, Shipment
-from services.orders.rules import failed_refunds, payment_rules
 from services.orders.rules.draft import Draft, settle
-from services.orders.rules.refund_parts import Refunded, overpaid
+from services.orders.rules.refund_rules import add_grant, balance, check_grant, granted_of
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
 
@@ -85,9 +84,9 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     if not draft.has_address and not has_left:
         raise Problem("no_delivery_address", _what_to_do_next(draft))
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    refunded = Refunded(draft)
+    granted = granted_of(draft)
     for line, quantity in goods:
-        if quantity > (most := refunded.shippable(line)) and not has_left:
+        if quantity > (most := granted.shippable(line)) and not has_left:
             what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
             raise Problem("not_paid", f"The money for {line.sku} has gone back: {what_to_do}")
     changed = []
@@ -229,20 +228,20 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
     """Record that shipped units are lost: others have to be shipped, and no stock is held for them. Units that
     were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
     `order_state` if a return needs these units."""
-    refunded = Refunded(draft)
-    since = refunded.units_since(shipment.created_ms)
+    granted = granted_of(draft)
+    since = granted.units_since(shipment.created_ms)
     changed = []
     for line, quantity in _lines_of(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
-        paid_back = min(quantity, since[line.sku], max(0, refunded.shipped_units(line) - line.returned))
+        paid_back = min(quantity, since[line.sku], max(0, granted.shipped_units(line) - line.returned))
         changed.append(
             replace(
                 line,
                 shipped=line.shipped - quantity,
                 unheld=line.unheld + quantity,
                 missed=line.missed + quantity,
-                refunded_open=refunded.open_units(line) + paid_back,
+                refunded_open=granted.open_units(line) + paid_back,
             )
         )
     draft.set_lines(changed)
@@ -314,8 +313,8 @@ def receive_return(
     """Receive units of an approved return.
 
     `received` are the units that arrived, or None if all arrived. `restocked` are those that can be sold again; the
-    others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the units is refunded,
-    less earlier refunds for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
+    others are scrapped. `refund_amount` is the amount to grant. If it is None, the price of the units is granted,
+    less earlier grants for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
     units have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
     `amount_too_large`, `too_many_refunds`."""
     approved = draft.find(Return, number)
@@ -338,26 +337,15 @@ def receive_return(
     for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
         draft.restock(line.sku, quantity)
     _deliver_for(draft, received)
-    # An amount that staff name is all that the shop pays for these units, also if it wins an open dispute later.
-    won = 0 if refund_amount is None else draft.order.disputes.open
-    overpaid_before = overpaid(draft, won)
+    before = granted_of(draft)
     _take_out(draft, received, are_returned=True)
-    due = payment_rules.refund_due(draft, overpaid_before, won)
-    amount = due if refund_amount is None else refund_amount
-    refund_number = approved.refund_number
-    if amount:
-        payment_rules.check_refund_count(draft)
-        refunded = Refunded(draft)
-        units = [
-            RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.shipped_units(line))), 0)
-            for line, quantity in _lines_of(draft, received)
-        ]
-        refund_number = payment_rules.give_back(
-            draft, amount, f"return {number}", refunded.unpaid(units), return_number=number
+    due, grant_number = granted_of(draft).due(before), approved.grant_number
+    if amount := min(due.amount, before.ungranted) if refund_amount is None else refund_amount:
+        check_grant(draft, amount)
+        grant_number = add_grant(
+            draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number
         ).number
-    if amount < due:
-        rest = Refunded(draft).unpaid([RefundLine(line.sku, 0, 0) for line, _ in _lines_of(draft, received)])
-        failed_refunds.withhold(draft, rest, due - amount)
+        balance(draft)
     if state is approved.state:  # an event is needed for each parcel, also without a new state
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
@@ -366,7 +354,7 @@ def receive_return(
         note=note,
         received=added(approved.received, received),
         restocked=added(approved.restocked, restocked),
-        refund_number=refund_number,
+        grant_number=grant_number,
     )
 
 

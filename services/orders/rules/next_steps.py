@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Protocol
 
 from services.contracts.orders import PaymentFlow, Step, Turn
-from services.contracts.states import AT_THE_PROVIDER, OrderState, RefundState, ShipmentState
-from services.orders.records.orders import Order, Payment, Refund, Return, ReturnWait, Shipment
+from services.contracts.states import AT_THE_PROVIDER, GrantState, OrderState, RefundState, ShipmentState
+from services.orders.records.orders import Grant, Order, Payment, Refund, Return, ReturnWait, Shipment
 
 
 class WithParts(Protocol):
@@ -18,6 +18,8 @@ class WithParts(Protocol):
     def order(self) -> Order: ...
     @property
     def payments(self) -> Mapping[int, Payment]: ...
+    @property
+    def grants(self) -> Mapping[int, Grant]: ...
     @property
     def refunds(self) -> Mapping[int, Refund]: ...
     @property
@@ -51,5 +53,7 @@ def turns_of(found: WithParts) -> Iterator[Turn]:
             yield Turn(Step.DECIDE_RETURN if one.waits_for is ReturnWait.DECISION else Step.SEND_GOODS_BACK, number)
     for number, refund in found.refunds.items():
         if refund.state is RefundState.PENDING:
-            is_by_hand = found.payments[refund.attempt].flow.is_by_hand and not refund.to_credit
-            yield Turn(Step.SEND_REFUND if is_by_hand else Step.PROCESS_REFUND, number)
+            yield Turn(Step.PROCESS_REFUND, number)
+    for number, grant in found.grants.items():
+        if grant.state is GrantState.OPEN:
+            yield Turn(Step.SEND_REFUND, number)

@@ -1,8 +1,8 @@
-"""The rules of payments and refunds: how a user's request, or a response of the provider, changes an order.
+"""The rules of payments: how a user's request, or a response of the provider, changes an order.
 
 A rule is a pure function that changes a draft of the order's next state (`draft.py`). A card payment is first
 *authorised* (the bank holds the amount) and then *captured* (the shop takes it). An authorisation that is no longer
-needed is *voided*, and captured money is *refunded*.
+needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 
 - refunded ≤ captured ≤ authorised. This holds for each payment, and for the sums of an order.
 - An order has at most one *live* payment: one that is in progress, authorised or captured. This prevents double
@@ -14,29 +14,24 @@ needed is *voided*, and captured money is *refunded*.
 - Once a payment has a job, the shop must assume that its request was sent. Example: a worker stalls just before it
   calls the provider, the customer cancels, and then the worker sends the charge. For that reason only a response of the
   provider can end a payment. After that response, a delayed duplicate has no effect.
-- Bank transfer and cash on delivery have no provider that reports payments. Staff record them: `mark_paid`,
-  `settle_outside`.
+- Bank transfer and cash on delivery have no provider that reports payments. Staff record them: `mark_paid`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, HoldReason, PaymentFlow, RefundLine, RefundOrigin, is_guest
+from services.contracts.orders import CaptureMode, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import (
     IN_FLIGHT,
     PAYMENT,
-    REFUND,
     OrderEvent,
     OrderState,
     PaymentEvent,
     PaymentState,
-    RefundEvent,
-    RefundState,
 )
 from services.orders.providers.provider import (
     Charge,
@@ -47,18 +42,20 @@ from services.orders.providers.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.records.orders import SMALL_UNITS, Order, Payment, Refund, Reservation, StockHeld
-from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
-from services.orders.rules.failed_refunds import allocate, ever_by_others, lower_withheld, repeated_by, still_owed
-from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, missed_skus, overpaid
+from services.orders.records.orders import SMALL_UNITS, Order, Payment, Reservation, StockHeld
+from services.orders.rules.draft import PAYMENT_JOB, WITHDRAWN, Draft, payment_subject, reconcile_soon, settle
+from services.orders.rules.refund_rules import (
+    REFUND_BY_HAND,
+    REFUND_FAILED,
+    grant_cancelled,
+    granted_of,
+    has_open_grant,
+)
 from services.shared.problems import Problem, field_problem
 
 # A customer who tries several cards does not need twenty attempts. Each read of an order reads all its payments, so
 # their number is limited.
 PAYMENTS_MAX: Final = 20
-REFUNDS_MAX: Final = 50
-# Further refunds of all that is left, without which a cancellation may never end. One is enough, unless it fails.
-REFUNDS_SPARE: Final = 10
 # A webhook reports when the customer has confirmed a payment. The provider is also polled at this interval, in case the
 # webhook is lost. Later the interval is a tenth of the payment's age: an abandoned payment page costs 36 requests in
 # half an hour.
@@ -66,19 +63,14 @@ ACTION_POLL_MS: Final = 15_000
 # After a payment page or a QR code was voided, the provider is asked once more. A customer may have been paying.
 LATE_POLL_MS: Final = 3_600_000
 
-REASON_CANCELLED: Final = "order_cancelled"
-MONEY_CAME_BACK: Final = "money_came_back"
-OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # A customer may try another card while a payment is in one of these.
 _GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
 LATE_CAPTURE: Final = "late_capture"
-REFUND_FAILED: Final = "refund_failed"
 CAPTURE_REFUSED: Final = "capture_refused"
 PARTLY_PAID: Final = "partly_paid"
-REFUND_BY_HAND: Final = "refund_by_hand"
 PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
 # How long the customer may pay again after an authorisation has expired. The goods stay reserved in this time. Staff
@@ -252,159 +244,6 @@ def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, 
     return mark_paid(draft, attempt, amount, reference)
 
 
-def refund(
-    draft: Draft, amount: int | None, reason: str, lines: Sequence[RefundLine] = (), shipping: int = 0
-) -> Refund:
-    """Refund `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
-    Each line has a number of shipped units, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
-    `invalid_body`, `amount_too_large`, `too_many_refunds`."""
-    check_refund_count(draft, spare=0 if amount is not None or lines or shipping else REFUNDS_SPARE)
-    order, purpose = draft.order, NO_PURPOSE
-    if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
-        # The tax of such a refund would be a guess: it is not known yet which goods are paid.
-        raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
-    if lines or shipping:
-        if amount is not None:
-            raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
-        purpose = _named(draft, lines, shipping)
-        # After goodwill, less may be left than the units cost. An amount that staff have typed is never changed.
-        is_typed = shipping or any(line.amount for line in lines)
-        amount = purpose.amount if is_typed else min(purpose.amount, order.refundable)
-    elif amount is None:
-        purpose = Refunded(draft).everything(is_cancelled=False)
-    return give_back(draft, amount, reason, purpose, is_asked=True)
-
-
-def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
-    """Return what staff want to refund, with the price of the units. Raises `Problem` as `refund` does."""
-    order, refunded = draft.order, Refunded(draft)
-
-    def check(pointer: str, amount: int, left: int, what: str) -> None:
-        if not 0 < amount <= left:
-            detail = f"At most {amount_text(left, order.currency)} may still be refunded for {what}"
-            raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
-
-    named: dict[str, RefundLine] = {}
-    for position, one in enumerate(lines):
-        line, at = draft.line(one.sku), f"/lines/{position}"
-        if line is None:
-            detail = f"The order does not have the product {one.sku}"
-            raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
-        if line.sku in named:
-            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
-        if bool(one.quantity) == bool(one.amount):
-            raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
-        if one.quantity and line.missed:
-            detail = f"Units of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
-            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        if one.quantity > (most := line.shipped - refunded.shipped_units(line)):
-            detail = f"{one.sku}: the number of shipped units that can be refunded is {most}. Cancel unshipped ones"
-            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        amount = one.amount or refunded.price_of(line, one.quantity)
-        if one.amount:
-            check(f"{at}/amount", amount, refunded.left(line), line.sku)
-        named[line.sku] = RefundLine(line.sku, one.quantity, amount)
-    if shipping:
-        check("/shipping", shipping, refunded.shipping_left, "shipping")
-    return Purpose(tuple(named.values()), shipping)
-
-
-def to_credit(draft: Draft, new: Refund) -> Refund:
-    """Give a refund as store credit. It must have been made in this draft. Raises `Problem`: `customer_erased`,
-    `payment_method_unavailable`."""
-    if is_guest(draft.order.user_id):
-        raise Problem("payment_method_unavailable", "A guest has no account for store credit: refund the payment")
-    if draft.order.forget_by_ms:
-        raise Problem("customer_erased", "Nobody could spend this store credit: refund the payment instead")
-    return draft.put(new, to_credit=True)
-
-
-def check_refund_count(draft: Draft, spare: int = 0) -> None:
-    """Raise `Problem` `too_many_refunds` if staff may not add another refund."""
-    if draft.order.refunds >= REFUNDS_MAX + spare:
-        raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
-
-
-def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, **more: Any) -> Refund:
-    """Refund `amount`, or all that is left, from the newest payment that has enough. `more` is for `add_refund`.
-    Raises `Problem`: `order_state`, `amount_too_large`.
-
-    This does not limit the number of refunds. A refund that follows from a response of the provider or from a
-    cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
-    cancellation of the order."""
-    order = draft.order
-    rests = {one.attempt: min(one.captured - one.refunded, order.refundable) for one in draft.payments.values()}
-    attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)
-    if not attempt:
-        if not order.captured:
-            raise Problem("order_state", "Nothing was captured for this order")
-        why = ": the customer's bank has taken money back in a dispute" if order.disputes.taken else ""
-        raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded{why}")
-    amount = rests[attempt] if amount is None else amount
-    if not amount:
-        raise _too_large("Nothing is left to refund for these units")
-    draft.set(refunds_pending=order.refunds_pending + amount)
-    draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
-    return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, **more)
-
-
-def add_refund(
-    draft: Draft,
-    event: RefundEvent,
-    attempt: int,
-    amount: int,
-    reason: str,
-    purpose: Purpose = NO_PURPOSE,
-    *,
-    is_asked: bool = False,
-    **more: Any,
-) -> Refund:
-    """Add a refund of a payment to the order. `event` creates it. `amount` is allocated to the lines and shipping in
-    `purpose`, as far as it reaches. `is_asked` says that staff have asked for it. `more` are further fields."""
-    order = draft.order
-    number = order.refunds + 1
-    purpose = allocate(draft, purpose, amount)
-    shipping, by_rate = Refunded(draft).split(amount, purpose)
-    draft.set(refunds=number)
-    count_refunded(draft, attempt, amount)
-    refund = Refund(
-        order_id=order.id,
-        number=number,
-        attempt=attempt,
-        state=REFUND.next(None, event),
-        amount=amount,
-        currency=order.currency,
-        reason=reason,
-        request_key=request_key(order.id, attempt, Operation.REFUND, number),
-        created_ms=draft.now_ms,
-        updated_ms=draft.now_ms,
-        lines=purpose.lines,
-        shipping=shipping,
-        by_rate=by_rate,
-        ever_by_others=ever_by_others(draft),
-        **more,
-    )
-    refund = draft.put(refund, repeats=repeated_by(draft, refund, is_asked=is_asked))
-    lower_withheld(draft)
-    return refund
-
-
-def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
-    """Add `amount` to the refunded money of a payment and of the order. If the money came back, it is negative."""
-    payment = draft.payments[attempt]
-    draft.put(payment, refunded=payment.refunded + amount)
-    draft.set(refunded=draft.order.refunded + amount)
-
-
-def refund_due(draft: Draft, overpaid_before: int, won: int = 0) -> int:
-    """Return the amount to refund for units that were just cancelled or returned, in minor units: their price, less
-    earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change, with
-    the same `won`."""
-    order = draft.order
-    left = max(0, order.captured - order.refunded - order.disputes.taken + won)
-    return min(overpaid(draft, won) - overpaid_before, left)
-
-
 def withdraw(draft: Draft, payment: Payment) -> None:
     """Abandon a payment that is no longer needed. A queued payment fails, an authorised one is voided, and a captured
     one is refunded.
@@ -420,8 +259,8 @@ def withdraw(draft: Draft, payment: Payment) -> None:
         if payment.state is PaymentState.AUTHORISING:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
-    elif rest := min(payment.captured - payment.refunded, draft.order.refundable):
-        give_back(draft, rest, REASON_CANCELLED, Refunded(draft).everything(is_cancelled=True))
+    else:
+        grant_cancelled(draft, granted_of(draft).everything(is_cancelled=True), payment.captured)
 
 
 def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
@@ -442,73 +281,17 @@ def release(draft: Draft) -> None:
         withdraw(draft, payment)
 
 
-def waits_for_staff(draft: Draft, refund: Refund) -> bool:
-    """Return whether staff have to send the money of a pending refund, because no provider does."""
-    is_by_hand = draft.payments[refund.attempt].flow.is_by_hand and not refund.to_credit
-    return refund.state is RefundState.PENDING and is_by_hand
-
-
-def leave_to_staff(draft: Draft, number: int) -> None:
-    """Ask staff to send the money of a refund, unless they have done that already."""
-    if waits_for_staff(draft, draft.find(Refund, number)):
-        draft.want_attention(REFUND_BY_HAND)
-
-
 def attend(draft: Draft, *codes: str) -> None:
     """Clear the attention codes that staff have dealt with, or all codes if none is given. A hold stays until it is
-    released, and the reminder of a refund until staff have sent its money. Raises `Problem` `order_state` if `codes`
-    has one."""
+    released, and the reminder of an open grant until that is paid or withdrawn. Raises `Problem` `order_state` if
+    `codes` has one of these."""
     if any(code in draft.order.holds for code in codes):
         raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
-    is_owed = any(waits_for_staff(draft, one) for one in draft.refunds.values())
-    if is_owed and REFUND_BY_HAND in codes:
-        raise Problem("order_state", "The customer still waits for a refund: send it, and mark the refund as paid")
-    kept = (*draft.order.holds, REFUND_BY_HAND) if is_owed else draft.order.holds
+    reminders = (REFUND_FAILED, REFUND_BY_HAND) if has_open_grant(draft) else ()
+    if any(code in reminders for code in codes):
+        raise Problem("order_state", "The customer still waits for a refund: pay the open grant, or withdraw it")
+    kept = (*draft.order.holds, *reminders)
     draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
-
-
-def settle_outside(draft: Draft, number: int, note: str, owed: int | None = None) -> Refund:
-    """Record that staff paid a refund outside the provider: by transfer, or in cash. The refund has failed, or belongs
-    to a payment that staff marked as paid. `owed` is its part of `still_owed`, if the caller has that already. Raises
-    `Problem`: `not_found`, `order_state`."""
-    failed = draft.find(Refund, number)
-    if waits_for_staff(draft, failed):
-        refund_succeeded(draft, number, "")
-        if not any(waits_for_staff(draft, one) for one in draft.refunds.values()):
-            draft.mark_attended(REFUND_BY_HAND)
-        return draft.put(draft.refunds[number], note=note)
-    state = REFUND.next(failed.state, RefundEvent.SETTLE_OUTSIDE)
-    if failed.origin is not RefundOrigin.SHOP:
-        raise Problem("order_state", "The money of this refund came back to the shop: there is nothing to give back")
-    payment = draft.payments[failed.attempt]
-    rest = draft.order.refundable
-    if failed.amount > rest:
-        left = amount_text(rest, failed.currency)
-        raise Problem("order_state", f"Only {left} of the payment are left: a refund or a dispute gave the rest back")
-    if missed_skus(draft, failed):
-        detail = "Units of this refund did not arrive: cancel them, which refunds them. Refund other units again"
-        raise Problem("order_state", detail)
-    owed = still_owed(draft)[number] if owed is None else owed
-    if owed < failed.amount:
-        advice = f"refund the missing {amount_text(owed, failed.currency)}" if owed else "nothing is owed for this one"
-        raise Problem("order_state", f"A later refund or a dispute counts for the same thing: {advice}")
-    shipping, by_rate = Refunded(draft).split(failed.amount, Purpose.of(failed))  # other refunds change what is left
-    count_refunded(draft, payment.attempt, failed.amount)
-    settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)
-    lower_withheld(draft)
-    settle(draft)
-    return settled
-
-
-def mark_failed(draft: Draft, number: int, note: str) -> Refund:
-    """Record that the money of a refund came back after staff had sent it. The customer is owed it again. Raises
-    `Problem`: `not_found`, `order_state`."""
-    sent = draft.find(Refund, number)
-    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit
-    if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
-        raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
-    refund_failed(draft, number, DeclineCode.REFUND_FAILED)
-    return draft.put(draft.refunds[number], note=note)
 
 
 # --- results from the provider ----------------------------------------------------------------------------------------
@@ -573,7 +356,7 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
         return
     if charge.refunded or charge.charged_back:
-        _reconcile_soon(draft, attempt)
+        reconcile_soon(draft, attempt)
     if 0 < charge.captured == charge.authorised:
         captured(draft, attempt, charge)
         return
@@ -620,10 +403,9 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     if charge.is_risky and not payment.authorised:  # otherwise `authorised` has held the order already
         draft.hold(HoldReason.PAYMENT_RISKY)
     is_all = charge.captured >= charge.authorised
-    overpaid_before = overpaid(draft)
+    more = charge.captured - payment.captured
     event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
-    taken = draft.order.captured + charge.captured - payment.captured
-    draft.set(authorised=charge.authorised, captured=taken)
+    draft.set(authorised=charge.authorised, captured=draft.order.captured + more)
     _charge_cancelled(draft)
     payment = draft.move(
         payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
@@ -636,10 +418,9 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
         withdraw(draft, payment)
     elif draft.order.captured < draft.order.owed:
         draft.want_attention(PARTLY_PAID)
-    else:
-        excess = refund_due(draft, overpaid_before)
-        if excess > 0:  # lines were cancelled during the capture
-            give_back(draft, excess, REASON_CANCELLED, Refunded(draft).unpaid())
+    elif any(line.cancelled or line.returned for line in draft.order.lines):  # before the money came
+        unpaid = granted_of(draft).unpaid()
+        grant_cancelled(draft, unpaid, min(unpaid.amount, more))
     settle(draft)
 
 
@@ -671,7 +452,7 @@ def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
     draft.mark_attended(PAID_TWICE)
     draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
     if charge.refunded or charge.charged_back:
-        _reconcile_soon(draft, attempt)
+        reconcile_soon(draft, attempt)
     captured(draft, attempt, charge)
 
 
@@ -724,43 +505,6 @@ def voided(draft: Draft, attempt: int, charge: str = "") -> None:
     settle(draft)
 
 
-def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
-    """Record a successful refund. `provider_id` is the provider's id of the refund."""
-    pending = draft.find(Refund, number)
-    draft.move(pending, RefundEvent.SUCCEED, provider_id=provider_id)
-    draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
-    hold_if_given_twice(draft)
-    _reconcile_soon(draft, pending.attempt)
-    settle(draft)
-
-
-def hold_if_given_twice(draft: Draft) -> None:
-    """Flag the order for staff if there is a chargeback for money that was also refunded."""
-    order = draft.order
-    if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
-        draft.hold(HoldReason.GIVEN_TWICE)
-
-
-def refund_failed(draft: Draft, number: int, code: str) -> None:
-    """Record that the customer's bank rejected the refund, perhaps days after the provider said that it had succeeded.
-    The shop has the money, and staff have to give it back in another way."""
-    before = draft.find(Refund, number)
-    draft.move(before, RefundEvent.FAIL, failure=code)
-    count_refunded(draft, before.attempt, -before.amount)
-    if before.state is RefundState.PENDING:
-        draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
-    draft.want_attention(REFUND_FAILED)
-    _reconcile_soon(draft, before.attempt)
-    settle(draft)
-
-
-def _reconcile_soon(draft: Draft, attempt: int) -> None:
-    """Schedule a reconciliation of the payment with the provider's charge (`reconciliation_rules.py`). While a refund
-    is pending, an external refund cannot be distinguished from it. And a refund may have failed because somebody else
-    gave the money back."""
-    draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
-
-
 # --- helpers ----------------------------------------------------------------------------------------------------------
 
 
@@ -776,7 +520,3 @@ def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
     if "request_key" in changes:
         changes["requested_ms"] = draft.now_ms
     return draft.put(payment, **changes)
-
-
-def _too_large(detail: str) -> Problem:
-    return field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")

@@ -5,7 +5,8 @@ chargeback). A worker compares the provider's charge with the payment's record: 
 at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
 
 A refund at the provider becomes a refund with another `RefundOrigin`. A chargeback is not a refund: it counts in the
-order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold.
+order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold, and are
+set against what the shop owes (`refund_rules.py`).
 
 While one of our refunds is pending, it is unknown whether the charge already includes it. Example: our refund of 30 is
 pending, and the charge shows 50 refunded. Only 20 are certainly external, so only 20 are recorded. When our refund
@@ -17,13 +18,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from services.contracts.orders import Disputes, HoldReason, RefundOrigin
-from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
+from services.contracts.states import LIVE, PAYMENT, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Payment, Refund
-from services.orders.rules import failed_refunds, payment_rules
+from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.draft import Draft, settle
-from services.orders.rules.payment_rules import MONEY_CAME_BACK
-from services.orders.rules.refund_parts import Refunded, overpaid
+from services.orders.rules.refund_rules import MONEY_CAME_BACK
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -43,16 +43,14 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
     pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
     by_others = charge.refunded - sure
-    before, overpaid_before = draft.order, overpaid(draft)
+    before = draft.order
     _compare_refunds(draft, attempt, by_others - pending, by_others)
     _compare_disputes(draft, charge)
     if not pending:
         _count_twice(draft, attempt, charge)
     if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
-        payment_rules.hold_if_given_twice(draft)
-    if (draft.order.refunded, draft.order.refundable) != (before.refunded, before.refundable):
-        failed_refunds.lower_withheld(draft)
-        _pass_on(draft, attempt, overpaid_before)
+        refund_rules.hold_if_given_twice(draft)
+    refund_rules.balance(draft)
     settle(draft)
 
 
@@ -68,19 +66,6 @@ def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, na
 def _of_charge(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
     """Return the refunds of a payment that concern its provider. Store credit comes from the user service."""
     return [one for one in refunds if one.attempt == attempt and not one.to_credit]
-
-
-def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
-    """Refund money that the shop has, but that belongs to the customer."""
-    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        # The order has ended without goods, so all money belongs to the customer. A refund of the shop may have failed,
-        # because others had refunded a part already.
-        payment_rules.withdraw(draft, draft.payments[attempt])
-        return
-    # Goods may have been returned or cancelled while the bank had the money. Then nothing could be refunded for them.
-    excess = min(payment_rules.refund_due(draft, overpaid_before), failed_refunds.most_to_pass_on(draft))
-    if excess > 0:
-        payment_rules.give_back(draft, excess, MONEY_CAME_BACK, Refunded(draft).unpaid())
 
 
 def _compare_disputes(draft: Draft, charge: Charge) -> None:
@@ -128,7 +113,7 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
     if least > total and (amount > 0 or draft.order.refunds_pending):
         draft.hold(reason)
     if amount > 0:
-        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, reason.value, origin=origin)
+        refund_rules.add_refund(draft, RefundEvent.FIND, amount, reason.value, origin=origin)
 
 
 def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -148,4 +133,4 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
 def reverse(draft: Draft, refund: Refund, failure: str) -> None:
     """Record that a refund by others does not count any more."""
     draft.move(refund, RefundEvent.REVERSE, failure=failure)
-    payment_rules.count_refunded(draft, refund.attempt, -refund.amount)
+    refund_rules.count_refunded(draft, refund.attempt, -refund.amount)

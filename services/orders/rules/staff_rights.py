@@ -48,10 +48,10 @@ def decides_on_money(before: FullOrder, draft: Draft) -> bool:
     may cancel, so the refund of a cancellation does not count."""
     old, new = before.order, draft.order
     is_cancelled = new.state is OrderState.CANCELLING and old.state is not OrderState.CANCELLING
-    states = [[one.state for one in side.values()] for side in (before.refunds, draft.refunds)]
+    is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds
     return (
         _figures(old) != _figures(new)
-        or (states[0] != states[1] and not is_cancelled)
+        or (is_refund_changed and not is_cancelled)
         or any(line.shipped < was.shipped for was, line in zip(old.lines, new.lines, strict=True))
         or not set(old.attention_codes) <= set(new.attention_codes)
     )

@@ -41,13 +41,12 @@ from services.contracts.states import OrderState, PaymentState
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import (
     Order,
-    Refund,
     ReturnWait,
     ShipTo,
     address_key,
+    decode_grant,
     decode_order,
     decode_payment,
-    decode_refund,
     decode_shipment,
     open_return_key,
     order_key,
@@ -55,8 +54,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.public_events import EVENT_LOG, orders_in
 from services.orders.records.texts import open_texts
-from services.orders.rules.draft import Draft, FullOrder
-from services.orders.rules.refund_parts import Refunded
+from services.orders.rules.refund_parts import Granted
 from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
@@ -368,12 +366,12 @@ class OrderIndex:
         marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
 
         for order in orders:
-            if (order.refunds or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
-                keys = [part_key("refund", order.id, number + 1) for number in range(order.refunds)]
-                refunds = await read_values(self._store, keys, decode_refund)
-                if is_held_by_refunds(order, refunds):
+            if (order.grants or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
+                keys = [part_key("grant", order.id, number + 1) for number in range(order.grants)]
+                granted = Granted(order, await read_values(self._store, keys, decode_grant))
+                if not any(map(granted.shippable, order.lines)):
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
-                if has_refunded_units(order, refunds) and not order.has_open_dispute:
+                if any(granted.shippable(line) < line.open for line in order.lines) and not order.has_open_dispute:
                     marks[order.id] |= BITS[WaitsFor.CANCELLATION]
             if order.needs_attention and order.holds:
                 marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]
@@ -417,22 +415,6 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
         yield WaitsFor.SHIPMENT
     if order.shipments and any(line.shipped > line.delivered for line in order.lines):
         yield WaitsFor.DELIVERY
-
-
-def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
-    """Return whether no unit of the order may be shipped, because money has gone back."""
-    refunded = _refunded(order, refunds)
-    return not any(map(refunded.shippable, order.lines))
-
-
-def has_refunded_units(order: Order, refunds: Iterable[Refund]) -> bool:
-    """Return whether some unshipped units can only be cancelled, because their money has gone back."""
-    refunded = _refunded(order, refunds)
-    return any(refunded.shippable(line) < line.open for line in order.lines)
-
-
-def _refunded(order: Order, refunds: Iterable[Refund]) -> Refunded:
-    return Refunded(Draft(FullOrder(order, 0, {}, {one.number: one for one in refunds}, {}, {}, False), 0))
 
 
 def _place_of(event: kvstore.Record) -> str:

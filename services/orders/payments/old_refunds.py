@@ -1,0 +1,180 @@
+"""Migrates the refunds of 1.0.0 and 2.0.0, which stored no grants. It never requests a refund.
+
+1. `to_grant` gives each refund a grant with the same number, so its credit note stays valid. If the money has not
+   reached the customer, the refund has no credit note, and the grant begins as withdrawn.
+2. `record_debts` opens the grants that the shop clearly owes. If a debt is ambiguous, it flags the order instead.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.orders import GrantOrigin, RefundLine, RefundOrigin
+from services.contracts.prices import Taxed
+from services.contracts.states import GrantEvent, GrantState, OrderState, RefundEvent, RefundState
+from services.orders.records.orders import (
+    DECODERS,
+    NOW_A_GRANT,
+    Grant,
+    Refund,
+    address_key,
+    decode_order,
+    part_key,
+    part_prefix,
+)
+from services.orders.rules import refund_rules
+from services.orders.rules.draft import Draft, full_order, reconcile_soon, settle
+from services.orders.rules.reconciliation_rules import reverse, set_disputes
+from services.orders.rules.refund_parts import Purpose
+from services.shared.store.ids import now_ms
+from services.shared.store.migrations import Conversion
+from services.shared.store.records import encode
+
+REFUND_UNCLEAR: Final = "refund_unclear"  # an attention code
+_GOODS_GONE: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
+
+
+class _OldRefund(Refund, frozen=True):
+    """`repeats` has what it paid of failed refunds, each as their number, an item and an amount."""
+
+    return_number: int = 0
+    lines: tuple[RefundLine, ...] = ()
+    shipping: tuple[Taxed, ...] = ()
+    by_rate: tuple[Taxed, ...] = ()
+    repeats: tuple[tuple[int, int, int], ...] = ()
+
+
+class _OldOrder(Struct, frozen=True):
+    """`withheld` has the deductions on returns, each as an item and an amount."""
+
+    withheld: tuple[tuple[int, int], ...] = ()
+
+
+def has_no_grant(record: kvstore.Record) -> bool:
+    return b'"grant":' not in record.value
+
+
+async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Add the grant of one refund. The refund keeps its old fields, because `record_debts` reads them."""
+    old = msgspec.json.decode(record.value, type=_OldRefund)
+    is_ours, is_paid = old.origin is RefundOrigin.SHOP, old.state not in (RefundState.PENDING, RefundState.FAILED)
+    origin = GrantOrigin.CANCELLATION if any(line.is_cancelled for line in old.lines) else GrantOrigin.STAFF
+    grant = Grant(
+        old.order_id,
+        old.number,
+        GrantState.SETTLED if is_paid else GrantState.WITHDRAWN,
+        GrantOrigin.PROVIDER if not is_ours else GrantOrigin.RETURN if old.return_number else origin,
+        *(old.amount, old.currency, old.reason, old.created_ms, old.updated_ms),
+        *(old.lines, old.shipping, old.by_rate, old.return_number),
+        paid_out=old.amount if is_paid and is_ours else 0,
+        set_off=old.amount if is_paid and not is_ours else 0,
+        is_migrated=True,
+    )
+    refund = replace(old, grant=old.number if is_ours else 0)
+    key = part_key("grant", old.order_id, old.number)
+    return Conversion([kvstore.Put(record.key, encode(refund)), kvstore.Put(key, encode(grant))])
+
+
+def may_owe(record: kvstore.Record) -> bool:
+    """Return whether an order has refunds, or a dispute that may have prevented one, but no grants."""
+    value = record.value
+    is_candidate = b'"refunds":' in value or (b'"disputes":' in value and _GOODS_GONE.search(value) is not None)
+    return is_candidate and b'"grants":' not in value
+
+
+async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Record what the shop owes for one order. Raises `LookupError` if one of its refunds was skipped as damaged."""
+    order = decode_order(record.value)
+    order = replace(order, grants=order.refunds)
+    parts = {
+        kind: [one async for one in store.scan(prefix=part_prefix(kind.machine.noun, order.id))] for kind in DECODERS
+    }
+    if len(parts[Grant]) != order.refunds:
+        raise LookupError("a refund of the order has no grant")
+    address = await store.get(address_key(order.id))
+    draft = Draft(full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
+    refunds = [msgspec.json.decode(one.value, type=_OldRefund) for one in parts[Refund]]
+    draft.set(grants=order.grants)  # so that the order is written
+    _chargebacks_to_disputes(draft)
+    for one in refunds:
+        if one.state is RefundState.PENDING:
+            _continue(draft, draft.refunds[one.number])
+    for one in refunds:
+        if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
+            _reopen(draft, one, refunds)
+    _grant_unpaid(draft, sum(amount for _, amount in msgspec.json.decode(record.value, type=_OldOrder).withheld))
+    refund_rules.balance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
+    settle(draft)
+    return Conversion(draft.operations(), [draft.unchanged])
+
+
+def _chargebacks_to_disputes(draft: Draft) -> None:
+    """1.0.0 recorded a chargeback as a refund. Reverse it, correct its credit note, and open a dispute instead."""
+    taken = 0
+    for one in list(draft.refunds.values()):
+        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
+            reverse(draft, one, "now_a_dispute")
+            draft.move(draft.grants[one.number], GrantEvent.WITHDRAW, set_off=0)
+            taken += one.amount
+    if taken:
+        set_disputes(draft, taken, 0)
+        reconcile_soon(draft, draft.order.live_payment)  # the bank may have decided
+
+
+def _continue(draft: Draft, pending: Refund) -> None:
+    """Approve the grant of a pending refund. If the refund only waited for staff, an open grant replaces it."""
+    grant = draft.grants[pending.number]
+    if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
+        draft.move(pending, RefundEvent.FAIL, failure=NOW_A_GRANT)
+        refund_rules.count_refunded(draft, pending.attempt, -pending.amount)
+        draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+        draft.put(grant, state=GrantState.OPEN)
+        draft.want_attention(refund_rules.REFUND_BY_HAND)
+    else:
+        draft.put(grant, state=GrantState.APPROVED, paid_out=grant.amount)
+
+
+def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund]) -> None:
+    """Open the grant of a failed refund, unless a later refund may have been meant for the same thing."""
+    if sum(amount for one in refunds for number, _, amount in one.repeats if number == failed.number) >= failed.amount:
+        return
+    is_followed = any(one.number > failed.number and _may_repeat(one, failed) for one in refunds)
+    is_lost = any(one.missing or one.reason for one in draft.shipments.values())  # its units may have been replaced
+    grant, granted = draft.grants[failed.number], refund_rules.granted_of(draft)
+    if is_followed or is_lost or failed.amount > granted.ungranted:
+        draft.want_attention(REFUND_UNCLEAR)
+    else:
+        shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
+        draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
+        draft.want_attention(refund_rules.REFUND_FAILED)
+
+
+def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
+    """Return whether the shop made both refunds for the same line or for shipping, or one of them for nothing."""
+    first, second = ({line.sku for line in one.lines} | ({""} if one.shipping else set()) for one in (later, failed))
+    return later.origin is RefundOrigin.SHOP and (not (first and second) or bool(first & second))
+
+
+def _grant_unpaid(draft: Draft, withheld: int) -> None:
+    """Grant the money that was not refunded for cancelled and returned goods, because the customer had got it through
+    the provider, or a dispute was open. If the order has ended without goods, that is all the money."""
+    order, granted = draft.order, refund_rules.granted_of(draft)
+    purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
+    is_paused = order.has_open_dispute
+    if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        external = refund_rules.unassigned(order, list(draft.grants.values())) + order.disputes.open
+        purpose, is_paused = granted.unpaid(), False
+        amount = min(amount, purpose.amount - withheld, external + order.disputes.won - order.outstanding)
+        if amount > 0:
+            draft.want_attention(REFUND_UNCLEAR)
+    if amount > 0:
+        grant = refund_rules.add_grant(draft, GrantOrigin.CANCELLATION, amount, refund_rules.REASON_CANCELLED, purpose)
+        if not is_paused:
+            draft.move(grant, GrantEvent.OPEN)
+            draft.want_attention(refund_rules.REFUND_BY_HAND)

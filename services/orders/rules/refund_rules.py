@@ -1,0 +1,332 @@
+"""The rules of refunds. A *grant* records that the shop owes an amount, and a *refund* is a payout of one grant.
+
+Example: a lamp is returned, so 100 are granted, and a credit note is issued. The refund fails, and the grant is open.
+Staff pay it as store credit. The order now has one grant, one credit note, and two refunds.
+
+1. A cancellation, a received return or a decision of staff creates a grant. Its amount, purpose and tax split
+   (`refund_parts.py`) never change.
+2. The shop refunds a new grant automatically, as soon as no dispute is open.
+3. If that refund fails, or the customer paid by transfer or in cash, the grant is open. Staff pay it or withdraw it.
+4. Money that the customer got through a lost dispute or the provider's dashboard is set against the outstanding
+   grants, the oldest first. Any remainder is set against later grants.
+
+A refund in the dashboard needs a credit note even if there is no grant to set it against. Its remainder therefore has a
+*provisional* grant, which is withdrawn when a later grant takes the money.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from services.contracts.currencies import amount_text
+from services.contracts.orders import LINES_MAX, GrantOrigin, HoldReason, Payout, RefundLine, is_guest
+from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
+from services.orders.providers.provider import DeclineCode, Operation, request_key
+from services.orders.records.orders import Grant, Order, Refund
+from services.orders.rules.draft import REFUND_JOB, Draft, payment_subject, reconcile_soon, settle
+from services.orders.rules.refund_parts import NO_PURPOSE, Granted, Purpose
+from services.shared.problems import Problem, field_problem
+
+# An order is read with all its parts, so staff can add only this many. The grant of a cancellation is never refused.
+GRANTS_MAX: Final = 50
+REFUNDS_MAX: Final = 4 * GRANTS_MAX
+# The end of a dispute rewrites all outstanding grants in one transaction, which has room for this many of their lines.
+_OUTSTANDING_LINES_MAX: Final = 8 * LINES_MAX
+
+REASON_CANCELLED: Final = "order_cancelled"
+MONEY_CAME_BACK: Final = "money_came_back"
+OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # no person has written them
+# Attention codes. They stay until no grant is open.
+REFUND_FAILED: Final = "refund_failed"
+REFUND_BY_HAND: Final = "refund_by_hand"
+
+
+def granted_of(draft: Draft) -> Granted:
+    return Granted(draft.order, draft.grants.values())
+
+
+# --- grants -----------------------------------------------------------------------------------------------------------
+
+
+def refund(
+    draft: Draft,
+    amount: int | None,
+    reason: str,
+    lines: Sequence[RefundLine] = (),
+    shipping: int = 0,
+    *,
+    to_credit: bool = False,
+    in_addition: bool = False,
+) -> Grant:
+    """Grant `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
+    Each line has a number of shipped units, or an amount. While another grant is outstanding, staff must confirm that
+    this one is `in_addition`. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`,
+    `too_many_refunds`, `refund_outstanding`, and as `pay_out` does."""
+    order, granted, purpose = draft.order, granted_of(draft), NO_PURPOSE
+    if order.outstanding and not in_addition:
+        owed = amount_text(order.outstanding, order.currency)
+        raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
+    if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
+        # The tax of such a refund would be a guess: it is not known yet which goods are paid.
+        raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
+    if lines or shipping:
+        if amount is not None:
+            raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
+        purpose = _named(draft, lines, shipping)
+        # After goodwill, less may be left than the units cost. An amount that staff have typed is never changed.
+        is_typed = shipping or any(line.amount for line in lines)
+        amount = purpose.amount if is_typed else min(purpose.amount, granted.ungranted)
+    elif amount is None:
+        amount, purpose = granted.ungranted, granted.everything(is_cancelled=False)
+    check_grant(draft, amount)
+    number = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number
+    set_off(draft)
+    if to_credit and draft.grants[number].outstanding:
+        pay_out(draft, number, Payout.STORE_CREDIT)
+    balance(draft)
+    return draft.grants[number]
+
+
+def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
+    """Return what staff want to refund, with the price of the units. Raises `Problem` as `refund` does."""
+    order, granted = draft.order, granted_of(draft)
+
+    def check(pointer: str, amount: int, left: int, what: str) -> None:
+        if not 0 < amount <= left:
+            detail = f"At most {amount_text(left, order.currency)} may still be refunded for {what}"
+            raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
+
+    named: dict[str, RefundLine] = {}
+    for position, one in enumerate(lines):
+        line, at = draft.line(one.sku), f"/lines/{position}"
+        if line is None:
+            detail = f"The order does not have the product {one.sku}"
+            raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
+        if line.sku in named:
+            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
+        if bool(one.quantity) == bool(one.amount):
+            raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
+        if one.quantity and line.missed:
+            detail = f"Units of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        if one.quantity > (most := line.shipped - granted.shipped_units(line)):
+            detail = f"{one.sku}: the number of shipped units that can be refunded is {most}. Cancel unshipped ones"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        amount = one.amount or granted.price_of(line, one.quantity)
+        if one.amount:
+            check(f"{at}/amount", amount, granted.left(line), line.sku)
+        named[line.sku] = RefundLine(line.sku, one.quantity, amount)
+    if shipping:
+        check("/shipping", shipping, granted.shipping_left, "shipping")
+    return Purpose(tuple(named.values()), shipping)
+
+
+def check_grant(draft: Draft, amount: int) -> None:
+    """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
+    order, left = draft.order, granted_of(draft).ungranted
+    if order.grants >= GRANTS_MAX:
+        raise Problem("too_many_refunds", f"An order may have at most {GRANTS_MAX} refunds")
+    if sum(len(one.lines) for one in draft.grants.values() if one.outstanding) > _OUTSTANDING_LINES_MAX:
+        raise Problem("too_many_refunds", "Too many refunds of this order are outstanding: pay or withdraw them first")
+    if not order.captured:
+        raise Problem("order_state", "Nothing was captured for this order")
+    if not 0 < amount <= left:
+        most = amount_text(left, order.currency)
+        detail = f"At most {most} may be refunded" if amount else "Nothing is left to refund for these units"
+        raise field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")
+
+
+def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
+    """Grant `amount` for cancelled goods, as far as captured money is left, and refund it."""
+    if (amount := min(amount, granted_of(draft).ungranted)) > 0:
+        add_grant(draft, GrantOrigin.CANCELLATION, amount, REASON_CANCELLED, purpose)
+        balance(draft)
+
+
+def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpose: Purpose, **more: Any) -> Grant:
+    """Record that the shop owes `amount`. It is allocated to `purpose` as far as it reaches, and any remainder is
+    goodwill. `more` are further fields. The caller checks the amount before, and calls `balance` afterwards."""
+    order, purpose, now_ms = draft.order, purpose.up_to(amount), draft.now_ms
+    beside = _provisional(draft) if origin is GrantOrigin.PROVIDER else ()
+    shipping, by_rate = granted_of(draft).split(amount, purpose, beside)
+    draft.set(grants=order.grants + 1)
+    state = GRANT.next(None, GrantEvent.APPROVE)
+    new = Grant(order.id, order.grants + 1, state, origin, amount, order.currency, reason, now_ms, now_ms)
+    return _update(draft, draft.put(new, lines=purpose.lines, shipping=shipping, by_rate=by_rate, **more))
+
+
+def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
+    """Withdraw what is outstanding of a grant, which corrects its credit note. If a part is settled already, a smaller
+    grant replaces it. Raises `Problem`: `not_found`, `order_state`."""
+    grant = _outstanding(draft, number)
+    withdrawn = draft.move(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
+    if kept := grant.paid_out + grant.set_off:
+        for one in [one for one in draft.refunds.values() if one.grant == number]:
+            draft.put(one, grant=draft.order.grants + 1)
+        purpose = replace(Purpose.of(grant), lines=tuple(replace(one, quantity=0) for one in grant.lines))
+        same = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
+        add_grant(draft, grant.origin, kept, grant.reason, purpose, **same)
+    balance(draft)
+    settle(draft)
+    return withdrawn
+
+
+def balance(draft: Draft) -> None:
+    """Apply rules 2 to 4. Call this after each change of grants, refunds or disputes."""
+    set_off(draft)
+    for grant in [one for one in draft.grants.values() if one.state is GrantState.APPROVED and one.outstanding]:
+        if draft.payments[draft.order.live_payment].flow.is_by_hand:
+            draft.move(grant, GrantEvent.OPEN)
+            draft.want_attention(REFUND_BY_HAND)
+        elif not draft.order.has_open_dispute:
+            _pay(draft, grant, RefundEvent.REQUEST)
+    if not has_open_grant(draft):
+        draft.mark_attended(REFUND_FAILED, REFUND_BY_HAND)
+
+
+def has_open_grant(draft: Draft) -> bool:
+    return any(one.state is GrantState.OPEN for one in draft.grants.values())
+
+
+def unassigned(order: Order, grants: Sequence[Grant]) -> int:
+    """Return the money of lost disputes and dashboard refunds that is set against no grant but a provisional one."""
+    settled = sum(one.paid_out + one.set_off for one in grants if one.origin is not GrantOrigin.PROVIDER)
+    return order.refunded + order.disputes.lost - settled
+
+
+def set_off(draft: Draft) -> None:
+    """Apply rule 4. If such money has come back to the shop, the newest grants that it settled are open again."""
+    grants = [one for one in draft.grants.values() if one.origin is not GrantOrigin.PROVIDER]
+    spare = unassigned(draft.order, grants)
+    for grant in grants if spare > 0 else reversed(grants):
+        if change := max(-grant.set_off, min(spare, grant.outstanding)):
+            _update(draft, grant, set_off=grant.set_off + change)
+            spare -= change
+    from_dashboard = max(0, spare - draft.order.disputes.lost)
+    if from_dashboard < sum(one.amount for one in _provisional(draft)):
+        for grant in _provisional(draft):
+            draft.move(grant, GrantEvent.WITHDRAW, set_off=0)
+    if more := from_dashboard - sum(one.amount for one in _provisional(draft)):
+        add_grant(draft, GrantOrigin.PROVIDER, more, HoldReason.REFUNDED_AT_PROVIDER.value, NO_PURPOSE, set_off=more)
+
+
+def _provisional(draft: Draft) -> list[Grant]:
+    return [one for one in draft.grants.values() if one.origin is GrantOrigin.PROVIDER and one.is_valid]
+
+
+def _outstanding(draft: Draft, number: int) -> Grant:
+    grant = draft.find(Grant, number)
+    if not grant.outstanding:
+        raise Problem("order_state", "Nothing of this grant is outstanding: it is paid, being paid, or withdrawn")
+    return grant
+
+
+def _update(draft: Draft, before: Grant, **changes: int) -> Grant:
+    """Change how much of a grant is settled, and move it to the state that follows."""
+    after, event = replace(before, **changes), None
+    if after.outstanding > before.outstanding:
+        event = GrantEvent.OPEN
+        draft.want_attention(REFUND_FAILED)
+    elif not after.outstanding:
+        is_paying = any(
+            one.grant == after.number and one.state is RefundState.PENDING for one in draft.refunds.values()
+        )
+        event = GrantEvent.APPROVE if is_paying else GrantEvent.SETTLE
+    return draft.move(after, event) if event and GRANT.allows(after.state, event) else draft.put(after)
+
+
+# --- payouts ----------------------------------------------------------------------------------------------------------
+
+
+def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
+    """Pay what is outstanding of a grant, or record that staff have paid it elsewhere. Raises `Problem`: `not_found`,
+    `order_state`, `too_many_refunds`, `customer_erased`, `payment_method_unavailable`."""
+    grant, order = _outstanding(draft, number), draft.order
+    if order.refunds >= REFUNDS_MAX:
+        raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
+    if grant.outstanding > order.refundable:
+        raise Problem("order_state", "The customer's bank holds this money: wait until the dispute is decided")
+    if via is Payout.PROVIDER and draft.payments[order.live_payment].flow.is_by_hand:
+        raise Problem("payment_method_unavailable", "This payment has no provider: send the money yourself")
+    if via is Payout.STORE_CREDIT and is_guest(order.user_id):
+        raise Problem("payment_method_unavailable", "A guest has no account for store credit: refund the payment")
+    if via is Payout.STORE_CREDIT and order.forget_by_ms:
+        raise Problem("customer_erased", "Nobody could spend this store credit: refund the payment instead")
+    event = RefundEvent.SETTLE_OUTSIDE if via is Payout.OUTSIDE else RefundEvent.REQUEST
+    paid = _pay(draft, grant, event, note=note, to_credit=via is Payout.STORE_CREDIT)
+    balance(draft)
+    settle(draft)
+    return paid
+
+
+def _pay(draft: Draft, grant: Grant, event: RefundEvent, **more: Any) -> Refund:
+    paid = add_refund(draft, event, grant.outstanding, grant.reason, grant=grant.number, **more)
+    if paid.state is RefundState.PENDING:
+        draft.set(refunds_pending=draft.order.refunds_pending + paid.amount)
+        draft.schedule(REFUND_JOB, payment_subject(paid.order_id, paid.number))
+    _update(draft, grant, paid_out=grant.paid_out + paid.amount)
+    return paid
+
+
+def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **more: Any) -> Refund:
+    """Add a refund of the live payment, which is the only one that can have captured money. `event` creates it, and
+    `more` are further fields."""
+    order, now_ms = draft.order, draft.now_ms
+    number, attempt, state = order.refunds + 1, order.live_payment, REFUND.next(None, event)
+    draft.set(refunds=number)
+    count_refunded(draft, attempt, amount)
+    key = request_key(order.id, attempt, Operation.REFUND, number)
+    new = Refund(order.id, number, attempt, state, amount, order.currency, reason, key, now_ms, now_ms)
+    return draft.put(new, **more)
+
+
+def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
+    """Add `amount` to the refunded money of a payment and of the order. If the money came back, it is negative."""
+    payment = draft.payments[attempt]
+    draft.put(payment, refunded=payment.refunded + amount)
+    draft.set(refunded=draft.order.refunded + amount)
+
+
+def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
+    """Record a successful refund. `provider_id` is the provider's id of the refund."""
+    paid = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
+    draft.set(refunds_pending=draft.order.refunds_pending - paid.amount)
+    _update(draft, draft.grants[paid.grant])
+    hold_if_given_twice(draft)
+    reconcile_soon(draft, paid.attempt)
+    settle(draft)
+
+
+def refund_failed(draft: Draft, number: int, code: str) -> None:
+    """Record that a refund has failed, perhaps days after the provider said that it had succeeded. Its grant is open
+    again."""
+    before = draft.find(Refund, number)
+    draft.move(before, RefundEvent.FAIL, failure=code)
+    count_refunded(draft, before.attempt, -before.amount)
+    if before.state is RefundState.PENDING:
+        draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
+    grant = draft.grants[before.grant]
+    _update(draft, grant, paid_out=grant.paid_out - before.amount)
+    balance(draft)
+    reconcile_soon(draft, before.attempt)
+    settle(draft)
+
+
+def mark_failed(draft: Draft, number: int, note: str) -> Refund:
+    """Record that money came back which staff had sent. Raises `Problem`: `not_found`, `order_state`."""
+    sent = draft.find(Refund, number)
+    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit  # `succeeded` until 2.0.0
+    if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
+        raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
+    refund_failed(draft, number, DeclineCode.REFUND_FAILED)
+    return draft.put(draft.refunds[number], note=note)
+
+
+def hold_if_given_twice(draft: Draft) -> None:
+    """Flag the order for staff if there is a chargeback for money that was also refunded."""
+    order = draft.order
+    if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
+        draft.hold(HoldReason.GIVEN_TWICE)
