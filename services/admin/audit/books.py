@@ -55,7 +55,7 @@ _READS_MAX: Final = 8
 
 NONE: Final = range(1)
 # States of a refund on the books, by its state in the order. For all other states, both are the same. A refund that was
-# settled outside has failed at the provider.
+# settled outside is on the books only if it failed there, until 2.0.0.
 _ON_BOOKS: Final[dict[str, tuple[str, ...]]] = {
     "pending": ("pending", "succeeded", "failed"), "settled_outside": ("failed",),
 }  # fmt: skip

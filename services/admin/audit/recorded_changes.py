@@ -37,8 +37,9 @@ ADMINS_DECISION: Final = declare(
     "Only admins have decided on the money of their own order, or refunded a bank transfer or cash as store credit.",
 )
 _DECISIONS: Final = (
-    "mark_paid", "accept_late_transfer", "refund_order", "settle_refund_outside", "mark_refund_failed", "cancel_lines",
-    "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
+    "mark_paid", "accept_late_transfer", "refund_order", "pay_grant", "withdraw_grant", "mark_refund_failed",
+    "cancel_lines", "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
+    "settle_refund_outside",  # until 2.0.0
 )  # fmt: skip
 
 

@@ -10,9 +10,10 @@ from typing import Final
 
 from services.admin.audit.findings import declare
 from services.admin.audit.view import READS_AT_ONCE, View, batched
-from services.orders.records.orders import Order, address_key, decode_order, decode_refund, part_prefix
+from services.orders.records.orders import Order, address_key, decode_grant, decode_order, part_prefix
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position, is_held_by_refunds
+from services.orders.rules.refund_parts import Granted
+from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position
 from services.shared.store.sealing import outline
 
 STAFF_INDEX: Final = declare(
@@ -40,9 +41,9 @@ async def check_staff_index(view: View) -> int:
         for order, address in zip(orders, addresses, strict=True):
             mark = marks.pop(order.id, None)
             expected = _facts(order, has_address=address is not None)
-            if (order.refunds or order.disputes.taken) and "shipment" in expected:
-                refunds = [view.decode(decode_refund, one) async for one in view.scan(part_prefix("refund", order.id))]
-                if is_held_by_refunds(order, filter(None, refunds)):
+            if (order.grants or order.disputes.taken) and "shipment" in expected:
+                grants = [view.decode(decode_grant, one) async for one in view.scan(part_prefix("grant", order.id))]
+                if not any(map(Granted(order, filter(None, grants)).shippable, order.lines)):
                     expected.remove("shipment")
             found = "no entry" if mark is None else [name for name, bit in _BITS.items() if mark & bit]
             if order.id not in changed and found != expected:

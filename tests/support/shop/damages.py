@@ -156,22 +156,95 @@ async def written_off_though_not_cancelled(it: Damaged) -> str:
     return await it.line("returned", written_off=1)
 
 
-@damage("refund_split")
-async def a_refund_without_its_tax(it: Damaged) -> str:
-    return await it.set(it.part("refund", "returned"), by_rate=[])
+@damage("grant_balance")
+async def a_debt_that_the_order_has_forgotten(it: Damaged) -> str:
+    return await it.set(it.order("refund failed"), outstanding=0)
 
 
-@damage("refund_tax")
+@damage("grant_balance")
+async def more_granted_than_paid(it: Damaged) -> str:
+    key = it.part("grant", "cancelled")
+    await it.set(key, amount=(await it.read(key))["amount"] + 1)
+    return await it.set(it.order("cancelled"), outstanding=1)
+
+
+@damage("grant_payouts")
+async def a_refund_without_a_grant(it: Damaged) -> str:
+    return await it.set(it.part("refund", "returned"), grant=0)
+
+
+@damage("grant_payouts")
+async def a_failed_refund_that_still_counts_for_its_grant(it: Damaged) -> str:
+    return await it.set(it.part("grant", "refund failed"), paid_out=1)
+
+
+@damage("grant_payouts")
+async def a_withdrawn_grant_that_was_paid(it: Damaged) -> str:
+    return await it.set(it.part("grant", "returned"), state="withdrawn")
+
+
+@damage("grant_set_off")
+async def set_off_against_nothing(it: Damaged) -> str:
+    await it.set(it.part("grant", "refund failed"), set_off=1)
+    return it.order("refund failed")
+
+
+@damage("grant_set_off")
+async def a_lost_dispute_that_is_not_set_off(it: Damaged) -> str:
+    return await it.set(it.order("refund failed"), disputes={"lost": 1})
+
+
+@damage("grant_set_off")
+async def a_refund_in_the_dashboard_without_a_provisional_grant(it: Damaged) -> str:
+    refund = await it.read(it.part("refund", "returned"))
+    await it.put(it.part("refund", "returned", 9), refund | {"number": 9, "origin": "provider", "grant": 0})
+    return it.order("returned")
+
+
+@damage("forgotten_grant")
+async def a_grant_that_waits_for_no_dispute(it: Damaged) -> str:
+    return await it.set(it.part("grant", "refund failed"), state="approved")
+
+
+@damage("forgotten_grant")
+async def an_open_grant_of_which_staff_are_not_told(it: Damaged) -> str:
+    await it.set(it.order("refund failed"), needs_attention="")
+    return it.part("grant", "refund failed")
+
+
+@damage("grant_missing")
+async def cancelled_and_not_granted(it: Damaged) -> str:
+    await it.delete(it.part("grant", "cancelled"))
+    return it.order("cancelled")
+
+
+@damage("grant_missing")
+async def a_paid_unit_is_cancelled_and_not_granted(it: Damaged) -> str:
+    return await it.line("lost parcel", cancelled=1)
+
+
+@damage("grant_missing")
+async def a_return_without_its_grant(it: Damaged) -> str:
+    await it.delete(it.part("grant", "returned"))
+    return it.part("return", "returned")
+
+
+@damage("grant_split")
+async def a_grant_without_its_tax(it: Damaged) -> str:
+    return await it.set(it.part("grant", "returned"), by_rate=[])
+
+
+@damage("grant_tax")
 async def tax_refunded_that_was_not_paid(it: Damaged) -> str:
-    key = it.part("refund", "returned")
+    key = it.part("grant", "returned")
     amount = (await it.read(key))["amount"]
     await it.set(key, by_rate=[{"rate": 1, "net": amount - 1, "tax": 1, "gross": amount}])
     return it.order("returned")
 
 
-@damage("refund_goods")
-async def a_refund_for_goods_that_were_not_ordered(it: Damaged) -> str:
-    await it.set(it.part("refund", "returned"), lines=[{"sku": "vase", "quantity": 1, "amount": 1}])
+@damage("grant_goods")
+async def a_grant_for_goods_that_were_not_ordered(it: Damaged) -> str:
+    await it.set(it.part("grant", "returned"), lines=[{"sku": "vase", "quantity": 1, "amount": 1}])
     return it.order("returned")
 
 
@@ -179,7 +252,7 @@ async def a_refund_for_goods_that_were_not_ordered(it: Damaged) -> str:
 async def shipped_after_its_refund(it: Damaged) -> str:
     shipment = it.part("shipment", "returned")
     sku = (await it.read(shipment))["lines"][0]["sku"]
-    await it.set(it.part("refund", "returned"), lines=[{"sku": sku, "quantity": 0, "amount": LARGEST}])
+    await it.set(it.part("grant", "returned"), lines=[{"sku": sku, "quantity": 0, "amount": LARGEST}])
     await it.set(
         (await it.keys(f"orders/order-event/{it.orders['returned']}/"))[-1], type="shipment.shipped", data={"number": 1}
     )
@@ -188,18 +261,16 @@ async def shipped_after_its_refund(it: Damaged) -> str:
 
 @damage("refunded_missed")
 async def a_lost_unit_is_refunded_and_can_still_be_cancelled(it: Damaged) -> str:
-    refund = it.part("refund", "lost parcel")
+    grant = it.part("grant", "lost parcel")
     lines = [{"sku": "cup", "quantity": 1, "amount": 1}]
-    other = await it.read(it.part("refund", "returned"))
-    await it.put(
-        refund, other | {"order_id": it.orders["lost parcel"], "amount": 1, "return_number": 0, "lines": lines}
-    )
+    other = await it.read(it.part("grant", "returned"))
+    await it.put(grant, other | {"order_id": it.orders["lost parcel"], "amount": 1, "return_number": 0, "lines": lines})
     await it.set(
         (await it.keys(f"orders/order-event/{it.orders['lost parcel']}/"))[-1],
-        type="refund.pending",
+        type="grant.approved",
         data={"number": 1},
     )
-    return refund
+    return grant
 
 
 @damage("order_authorised")
@@ -300,11 +371,6 @@ async def shipped_and_not_captured(it: Damaged) -> str:
 
 
 @damage("ended_settled")
-async def cancelled_and_not_refunded(it: Damaged) -> str:
-    return await it.set(it.order("cancelled"), refunded=0)
-
-
-@damage("ended_settled")
 async def cancelled_and_still_held(it: Damaged) -> str:
     return await it.set(it.part("payment", "voided"), state="authorised")
 
@@ -345,10 +411,16 @@ async def an_invoice_with_another_seller(it: Damaged) -> str:
 
 
 @damage("document_sums")
-async def a_refund_without_its_credit_note(it: Damaged) -> str:
+async def a_grant_without_its_credit_note(it: Damaged) -> str:
     await it.delete((await it.keys(f"orders/order-document/{it.orders['cancelled']}/"))[1])
     await it.set(it.order("cancelled"), documents=1)
     return it.order("cancelled")
+
+
+@damage("document_sums")
+async def store_credit_without_its_adjustments(it: Damaged) -> str:
+    await it.set(it.part("refund", "returned"), to_credit=True)
+    return it.order("returned")
 
 
 @damage("forgotten_document")
@@ -711,11 +783,11 @@ async def a_response_about_a_missing_order(it: Damaged) -> str:
 
 
 @damage("answered_order")
-async def a_response_about_a_missing_refund(it: Damaged) -> str:
+async def a_response_about_a_missing_grant(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
-        if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/refunds/1":
-            return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/refunds/2")
-    raise AssertionError("no response names the refund")
+        if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/grants/1":
+            return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/grants/2")
+    raise AssertionError("no response names the grant")
 
 
 @damage("answered_order")

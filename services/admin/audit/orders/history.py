@@ -43,11 +43,17 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
         "voided": ("capturing",),  # if the money came after all
         "failed": ("capturing",),
     },
+    "grant": {
+        "": ("approved",),
+        "approved": ("open", "settled", "withdrawn"),
+        "open": ("approved", "settled", "withdrawn"),
+        "settled": ("open", "withdrawn"),  # the last one if it was provisional
+    },
     "refund": {
-        "": ("pending", "succeeded"),  # the last one if somebody made it at the provider
+        "": ("pending", "succeeded", "settled_outside"),  # the second one if somebody made it at the provider
         "pending": ("succeeded", "failed"),
         "succeeded": ("failed",),  # if the money came back, or never reached the customer
-        "failed": ("settled_outside",),
+        "failed": ("settled_outside",),  # until 2.0.0
         "settled_outside": ("failed",),
     },
     "shipment": {
@@ -107,8 +113,9 @@ def order_history(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("part_history")
 def part_history(case: Case) -> Iterator[Difference]:
-    """For each payment, refund, shipment and return, the events tell a possible sequence of states, which ends in its
-    present state."""
+    """For each part of an order, the events tell a possible sequence of states, which ends in its present state. A
+    migrated grant has no events from the time before the migration."""
+    migrated = {("grant", one.number) for one in case.grants if one.is_migrated}
     told: dict[tuple[str, int], list[str]] = {}
     for event in case.events:
         kind, _, state = event.type.partition(".")
@@ -117,7 +124,11 @@ def part_history(case: Case) -> Iterator[Difference]:
             told.setdefault((kind, number), []).append(state)
     for kind, number, state in _parts(case):
         states = told.pop((kind, number), [])
-        if not _is_path(states, PART_PATHS[kind]) or states[-1:] != [state]:
+        paths = PART_PATHS[kind]
+        if (kind, number) in migrated:
+            states = states or [state]
+            paths = {**paths, "": (states[0],)}
+        if not _is_path(states, paths) or states[-1:] != [state]:
             expected = f"a possible sequence of states that ends in {state}"
             yield Difference(case.part(kind, number), expected, " → ".join(states) or "no events")
     for (kind, number), states in told.items():
@@ -126,11 +137,12 @@ def part_history(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("part_numbers")
 def part_numbers(case: Case) -> Iterator[Difference]:
-    """The payments of an order have the numbers from 1 to the order's count of payments. The same holds for refunds,
-    shipments and returns."""
+    """The payments of an order have the numbers from 1 to the order's count of payments. The same holds for grants,
+    refunds, shipments and returns."""
     order = case.order
     counters = {
         "payment": order.payments, "refund": order.refunds, "shipment": order.shipments, "return": order.returns,
+        "grant": order.grants,
     }  # fmt: skip
     parts = list(_parts(case))
     for kind, count in counters.items():
@@ -142,6 +154,8 @@ def part_numbers(case: Case) -> Iterator[Difference]:
 def _parts(case: Case) -> Iterator[tuple[str, int, str]]:
     for payment in case.payments:
         yield "payment", payment.attempt, payment.state
+    for grant in case.grants:
+        yield "grant", grant.number, grant.state
     for refund in case.refunds:
         yield "refund", refund.number, refund.state
     for shipment in case.shipments:

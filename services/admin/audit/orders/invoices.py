@@ -10,9 +10,10 @@ from msgspec.structs import astuple
 
 import kvstore
 from services.admin.audit.findings import Difference, declare
+from services.admin.audit.orders.money import BY_HAND, counts
 from services.admin.audit.orders.order_case import Case, DurableJobs
 from services.admin.audit.view import PAGE_RECORDS, View, batched
-from services.contracts.invoices import Document, begins_series
+from services.contracts.invoices import Document, Summary, begins_series
 from services.contracts.prices import Taxed
 from services.orders.invoices.issuing import FAILED_JOB
 from services.orders.records.invoices import (
@@ -38,13 +39,18 @@ CHANGED: Final = declare("document_changed", "A document was written once, and i
 SUMS: Final = declare(
     "document_sums",
     "Each document adds up. An order's invoices, less their cancellation, are its captured money, and have the tax of"
-    " its quote. Its credit notes, less their corrections, are its refunds. Its disputes have entries.",
+    " its quote. Its credit notes, less their corrections, are its grants: exactly one for each. Its disputes,"
+    " and the grants that were not paid by a refund of its charge, have entries.",
 )
 FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
 MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
-_SIGNS: Final = {
-    "invoice": 1, "cancellation": -1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1,
-    "dispute_opened": -1, "dispute_won": 1, "dispute_lost": 0,
+# For each kind of document, the sum in which it counts, and its sign.
+_KINDS: Final = {
+    "invoice": ("captured", 1), "cancellation": ("captured", -1),
+    "credit_note": ("grant {}", -1), "correction": ("grant {}", 1),
+    "loss": ("given twice", -1), "recovery": ("given twice", 1),
+    "dispute_opened": ("disputed", -1), "dispute_won": ("disputed", 1), "dispute_lost": ("disputed", 0),
+    "adjustment_in": ("adjusted", 1), "adjustment_out": ("adjusted", -1),
 }  # fmt: skip
 
 
@@ -140,15 +146,37 @@ def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cau
     is_whole = order.payments == 1 and order.captured == order.total and not waiting
     if is_whole and not any(line.cancelled for line in order.lines) and invoiced != _by_rate(order.quote.by_rate):
         yield Difference(case.key, f"invoices for {order.quote.by_rate}", dict(invoiced))
+    yield from _sums(case, [*(_as_cause(one.summary) for one in documents), *waiting])
+
+
+def _as_cause(summary: Summary) -> Cause:
+    return Cause(summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund)
+
+
+def _sums(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
+    """Compare the sums of an order's documents, including the waiting ones, with its money."""
+    order, refunds = case.order, list(filter(counts, case.refunds))
     expected = Counter({"captured": order.captured, "given twice": -sum(one.given_twice for one in case.payments)})
     expected["disputed"] = -order.disputes.open - order.disputes.lost
-    for refund in case.refunds:
-        expected[f"refund {refund.number}"] = -refund.amount * (refund.state in ("succeeded", "settled_outside"))
+    # The bank's money is booked as a dispute, so the credit notes that it has settled must not count again.
+    expected["adjusted"] = sum(one.set_off for one in case.grants)
+    expected["adjusted"] -= sum(one.amount for one in refunds if one.origin != "shop")
+    for grant in case.grants:
+        if grant.state != "withdrawn":
+            expected.update({f"grant {grant.number}": -grant.amount, f"credit notes of grant {grant.number}": -1})
     found: Counter[str] = Counter()
-    moved = [(one.summary.kind, one.summary.refund, one.summary.total) for one in documents]
-    for kind, number, amount in (*moved, *((one.kind, one.refund, one.amount) for one in waiting)):
-        name = "captured" if kind in ("invoice", "cancellation") else f"refund {number}" if number else "given twice"
-        found["disputed" if kind.startswith("dispute") else name] += _SIGNS[kind] * amount
+    for one in documents:
+        name, sign = _KINDS[one.kind]
+        found[name.format(one.refund)] += sign * one.amount
+        if one.refund:
+            found[f"credit notes of grant {one.refund}"] += sign
+    if not any(one.is_migrated for one in case.grants):  # until 2.0.0, the credit note itself named the other place
+        by_hand = {one.attempt for one in case.payments if one.flow in BY_HAND}
+        outside = sum(one.amount for one in refunds if one.state == "settled_outside" and one.attempt not in by_hand)
+        expected["paid elsewhere"] = -outside - sum(one.amount for one in refunds if one.to_credit)
+        charges = {(one.provider, one.charge) for one in case.payments}
+        elsewhere = (one for one in documents if (one.provider, one.charge) not in charges)
+        found["paid elsewhere"] = sum(_KINDS[one.kind][1] * one.amount for one in elsewhere)
     for name in sorted(expected.keys() | found.keys()):
         if expected[name] != found[name]:
             yield Difference(case.key, f"documents for {expected[name]} ({name})", found[name])

@@ -13,7 +13,7 @@ import msgspec
 
 import kvstore
 from services.admin.audit.findings import Difference, declare
-from services.admin.audit.orders.money import BY_HAND, waits
+from services.admin.audit.orders.money import waits
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.view import View
 from services.orders.jobs import PARK_REASONS
@@ -62,25 +62,23 @@ def forgotten_payment(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_refund")
 def forgotten_refund(case: Case) -> Iterator[Difference]:
-    """Each pending refund has a job that continues it, unless staff have to send the money."""
-    by_hand = {payment.attempt for payment in case.payments if payment.flow in BY_HAND}
+    """Each pending refund has a job that continues it."""
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
-        needs_job = refund.to_credit or refund.attempt not in by_hand
-        if refund.state == "pending" and needs_job and not case.jobs.has("refund", subject):
+        if refund.state == "pending" and not case.jobs.has("refund", subject):
             yield Difference(case.part("refund", refund.number), f"a job refund/{subject}", "none")
 
 
 @ORDER_CHECKS("forgotten_cancellation")
 def forgotten_cancellation(case: Case) -> Iterator[Difference]:
-    """Each order that is being cancelled has an unfinished payment or refund, or a failed refund that staff have to
-    settle."""
+    """Each order that is being cancelled has an unfinished payment or refund, or an open grant that staff have to
+    pay."""
     order = case.order
     if order.state != "cancelling":
         return
     unfinished = [payment.attempt for payment in case.payments if payment.state in UNFINISHED]
-    failed = any(refund.state == "failed" for refund in case.refunds)
-    if not unfinished and not order.refunds_pending and not failed:
+    has_open_grant = any(grant.state == "open" for grant in case.grants)
+    if not unfinished and not order.refunds_pending and not has_open_grant:
         yield Difference(case.key, "an unfinished payment or refund", "none")
 
 

@@ -24,7 +24,7 @@ HOLDING: Final = (
 
 
 def counts(refund: Refund) -> bool:
-    """Return whether a refund counts as given back. A failed one does not, unless staff settled it by other means."""
+    """Return whether a refund counts as given back. A failed one does not."""
     return refund.state in ("pending", "succeeded", "settled_outside")
 
 
@@ -222,19 +222,9 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("ended_settled")
 def ended_settled(case: Case) -> Iterator[Difference]:
-    """The shop keeps no money of a cancelled or expired order. All captured money is refunded or charged back, unless a
-    refund failed, and no payment holds money or is unfinished. A cancelled order has a pending refund only if a refund
-    has failed, money came late, or a dispute was won."""
-    order = case.order
-    if order.state not in ("cancelled", "expired"):
+    """No payment of a cancelled or expired order holds money or is unfinished."""
+    if case.order.state not in ("cancelled", "expired"):
         return
-    failed = any(refund.state == "failed" for refund in case.refunds)
-    if order.captured > order.refunded + order.disputes.open + order.disputes.lost and not failed:
-        yield Difference(case.key, f"{order.captured} refunded", order.refunded)
-    states = [event.type for event in case.events]
-    came_late = "order.cancelled" in states and "payment.captured" in states[states.index("order.cancelled") :]
-    if order.state == "cancelled" and order.refunds_pending and not (failed or came_late or order.disputes.won):
-        yield Difference(case.key, "no refund pending", order.refunds_pending)
     for payment in case.payments:
         if payment.state in HOLDING:
             yield Difference(case.part("payment", payment.attempt), "a payment that has ended", payment.state)

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from services.admin.audit.findings import Checks
 from services.orders.checkout.carts import Cart
-from services.orders.records.orders import EventRecord, Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.records.orders import EventRecord, Grant, Order, OrderLine, Payment, Refund, Return, Shipment
 
 
 class DurableJobs(Struct, frozen=True):
@@ -46,6 +46,7 @@ class Case(Struct, frozen=True):
     open_returns: frozenset[bytes]
     has_proof: bool = False
     listed: bytes = b""
+    grants: tuple[Grant, ...] = ()
 
     def part(self, kind: str, number: int) -> bytes:
         """Return the key of a part, such as payment 2."""

@@ -31,6 +31,7 @@ from services.orders.records.orders import (
     PROOFS,
     Order,
     decode_event,
+    decode_grant,
     decode_order,
     decode_payment,
     decode_refund,
@@ -42,13 +43,14 @@ from services.orders.records.orders import (
 ORDERS: Final = b"orders/order/"
 PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
     "payment": (b"orders/payment/", decode_payment),
+    "grant": (b"orders/grant/", decode_grant),
     "refund": (b"orders/refund/", decode_refund),
     "shipment": (b"orders/shipment/", decode_shipment),
     "return": (b"orders/return/", decode_return),
     "event": (b"orders/order-event/", decode_event),
 }
 ORPHAN: Final = declare(
-    "orphan", "Payments, refunds, shipments, returns, events, addresses and notes belong to an existing order."
+    "orphan", "Payments, grants, refunds, shipments, returns, events, addresses and notes belong to an existing order."
 )
 # Orders in a batch. An order with the most lines and parts has a few MB, and a usual one a few KB.
 _BATCH: Final = 64
@@ -129,6 +131,7 @@ class OrderPass:
                 key=key,
                 order=order,
                 payments=tuple(parts["payment"]),
+                grants=tuple(parts["grant"]),
                 refunds=tuple(parts["refund"]),
                 shipments=tuple(parts["shipment"]),
                 returns=tuple(parts["return"]),
@@ -155,6 +158,7 @@ class OrderPass:
         counts = self.counts
         counts["order"] += 1
         counts["payment"] += len(case.payments)
+        counts["grant"] += len(case.grants)
         counts["refund"] += len(case.refunds)
         counts["shipment"] += len(case.shipments)
         counts["return"] += len(case.returns)

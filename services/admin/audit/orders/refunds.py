@@ -1,4 +1,4 @@
-"""Checks of what refunds are for, and of their tax. The arithmetic is the auditor's own."""
+"""Checks of grants: their sums, payouts, purposes and tax. The arithmetic is the auditor's own."""
 
 from __future__ import annotations
 
@@ -8,50 +8,147 @@ from collections.abc import Iterator
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.money import counts
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, cancelled_worth
+from services.orders.records.orders import Grant
 
 
-@ORDER_CHECKS("refund_split")
-def refund_split(case: Case) -> Iterator[Difference]:
-    """The parts of a refund by tax rate add up to its amount. It names no more money than it gives."""
+def _valid(case: Case) -> list[Grant]:
+    return [one for one in case.grants if one.state != "withdrawn"]
+
+
+def _rest(grant: Grant) -> int:
+    return grant.amount - grant.paid_out - grant.set_off
+
+
+@ORDER_CHECKS("grant_balance")
+def grant_balance(case: Case) -> Iterator[Difference]:
+    """An order has granted at most what the customer paid. That amount is the sum of what was paid out, what was set
+    off, and what the order still owes."""
+    order, grants = case.order, _valid(case)
+    granted = sum(one.amount for one in grants)
+    if granted > order.captured:
+        yield Difference(case.key, f"at most {order.captured} granted", granted)
+    paid_out = sum(one.amount for one in case.refunds if counts(one) and one.origin == "shop")
+    set_off = sum(one.set_off for one in grants)
+    if granted != paid_out + set_off + order.outstanding:
+        found = f"{paid_out} paid out, {set_off} set off, {order.outstanding} owed"
+        yield Difference(case.key, f"a sum of {granted}", found)
+
+
+@ORDER_CHECKS("grant_payouts")
+def grant_payouts(case: Case) -> Iterator[Difference]:
+    """Each refund of the shop pays a grant. A grant has paid out the sum of its refunds that have not failed, and is
+    settled by at most its amount. Nothing is paid for a withdrawn grant."""
+    paid: Counter[int] = Counter()
+    numbers = {one.number for one in case.grants}
     for refund in case.refunds:
-        key = case.part("refund", refund.number)
-        is_sound = all(min(one.net, one.tax) >= 0 and one.net + one.tax == one.gross for one in refund.by_rate)
-        if not is_sound or sum(one.gross for one in refund.by_rate) != refund.amount:
-            yield Difference(key, f"net and tax that add up to {refund.amount}", str(refund.by_rate))
-        named = sum(line.amount for line in refund.lines) + sum(one.gross for one in refund.shipping)
-        if named > refund.amount:
-            yield Difference(key, f"at most {refund.amount} for lines and shipping", named)
+        if refund.grant not in (numbers if refund.origin == "shop" else {0}):
+            yield Difference(case.part("refund", refund.number), "a grant, exactly if the shop made it", refund.grant)
+        paid[refund.grant] += refund.amount * counts(refund)
+    for grant in case.grants:
+        most = 0 if grant.state == "withdrawn" else grant.amount
+        if grant.paid_out != paid[grant.number] or not 0 <= grant.set_off <= most - grant.paid_out:
+            expected = f"{paid[grant.number]} paid out, and at most {most} settled"
+            found = f"{grant.paid_out} paid out, {grant.set_off} set off"
+            yield Difference(case.part("grant", grant.number), expected, found)
 
 
-@ORDER_CHECKS("refund_tax")
-def refund_tax(case: Case) -> Iterator[Difference]:
-    """At each tax rate, the refunds of an order give back at most the net amount and the tax of its quote. So if all
+@ORDER_CHECKS("grant_set_off")
+def grant_set_off(case: Case) -> Iterator[Difference]:
+    """The money of lost disputes and of refunds in the provider's dashboard is set against grants as far as any are
+    outstanding. The dashboard's money counts first, and provisional grants cover its remainder."""
+    dashboard = sum(one.amount for one in case.refunds if counts(one) and one.origin != "shop")
+    grants = [one for one in _valid(case) if one.origin != "provider"]
+    expected = min(dashboard + case.order.disputes.lost, sum(one.amount - one.paid_out for one in grants))
+    if (found := sum(one.set_off for one in grants)) != expected:
+        yield Difference(case.key, f"{expected} set off", found)
+    remainder = max(0, dashboard - expected)
+    if (found := sum(one.amount for one in _valid(case) if one.origin == "provider")) != remainder:
+        yield Difference(case.key, f"provisional grants for {remainder}", found)
+
+
+@ORDER_CHECKS("forgotten_grant")
+def forgotten_grant(case: Case) -> Iterator[Difference]:
+    """A grant is settled exactly if the customer has all its money. Otherwise its refund is pending, it waits for an
+    open dispute, or it is open and staff are asked to pay it."""
+    paying = {one.grant for one in case.refunds if one.state == "pending"}
+    is_told = not {"refund_failed", "refund_by_hand"}.isdisjoint(case.order.needs_attention.split())
+    for grant in _valid(case):
+        key, rest = case.part("grant", grant.number), _rest(grant)
+        expected = ["approved" if grant.number in paying else "settled"]
+        if rest:
+            expected = ["open", "approved"] if case.order.disputes.open else ["open"]
+        if grant.state not in expected:
+            yield Difference(key, f"{' or '.join(expected)}, with {rest} outstanding", grant.state)
+        elif grant.state == "open" and not is_told:
+            yield Difference(key, "an order that needs attention for it", case.order.needs_attention or "none")
+
+
+@ORDER_CHECKS("grant_missing")
+def grant_missing(case: Case) -> Iterator[Difference]:
+    """All money of an order that has ended without goods was granted. So was the price of cancelled units, as far as
+    money was left. Staff may have withdrawn these grants since. The grant that a return names is for that return."""
+    order, ever = case.order, [one for one in case.grants if one.origin != "provider"]
+    granted = sum(one.amount for one in ever)
+    if order.state in ("cancelled", "expired") and granted < order.captured:
+        yield Difference(case.key, f"{order.captured} granted", granted)
+    named: Counter[str] = Counter()
+    for grant in ever:
+        named.update({one.sku: one.amount for one in grant.lines})
+    is_paid = order.captured + sum(line.uncharged for line in order.lines) == order.total
+    # Until 2.0.0, a refund for a cancellation could be reduced by other refunds.
+    if is_paid and granted < order.captured and not any(one.is_migrated for one in ever):
+        for line in order.lines:
+            least = cancelled_worth(line) - line.uncharged - line.cancelled  # each unit may be rounded down
+            if named[line.sku] < least:
+                yield Difference(case.key, f"at least {least} granted for {line.sku}", named[line.sku])
+    returns = {one.number: one.return_number for one in ever}
+    for one in case.returns:
+        if one.grant_number and returns.get(one.grant_number) != one.number:
+            yield Difference(case.part("return", one.number), "a grant for this return", f"grant {one.grant_number}")
+
+
+@ORDER_CHECKS("grant_split")
+def grant_split(case: Case) -> Iterator[Difference]:
+    """The parts of a grant by tax rate add up to its amount. It names no more money than it gives."""
+    for grant in case.grants:
+        key = case.part("grant", grant.number)
+        is_sound = all(min(one.net, one.tax) >= 0 and one.net + one.tax == one.gross for one in grant.by_rate)
+        if not is_sound or sum(one.gross for one in grant.by_rate) != grant.amount:
+            yield Difference(key, f"net and tax that add up to {grant.amount}", str(grant.by_rate))
+        named = sum(line.amount for line in grant.lines) + sum(one.gross for one in grant.shipping)
+        if named > grant.amount:
+            yield Difference(key, f"at most {grant.amount} for lines and shipping", named)
+
+
+@ORDER_CHECKS("grant_tax")
+def grant_tax(case: Case) -> Iterator[Difference]:
+    """At each tax rate, the grants of an order give back at most the net amount and the tax of its quote. So if all
     money went back, exactly the tax went back."""
     left: Counter[tuple[str, int]] = Counter()
     for one in case.order.quote.by_rate:
         left.update({("net", one.rate): one.net, ("tax", one.rate): one.tax})
-    for refund in filter(counts, case.refunds):
-        for one in refund.by_rate:
+    for grant in _valid(case):
+        for one in grant.by_rate:
             left.subtract({("net", one.rate): one.net, ("tax", one.rate): one.tax})
     for (what, rate), rest in left.items():
         if rest < 0:
             yield Difference(case.key, f"at most the {what} that was paid at the rate {rate}", f"{-rest} more")
 
 
-@ORDER_CHECKS("refund_goods")
-def refund_goods(case: Case) -> Iterator[Difference]:
-    """No line, and no shipping, is refunded beyond what was paid for it. Only cancelled units may stay uncharged."""
-    order, refunds = case.order, list(filter(counts, case.refunds))
+@ORDER_CHECKS("grant_goods")
+def grant_goods(case: Case) -> Iterator[Difference]:
+    """No line, and no shipping, is granted beyond what was paid for it. Only cancelled units may stay uncharged."""
+    order, grants = case.order, _valid(case)
     left = Counter({line.sku: line.total - line.uncharged for line in order.lines})
-    for refund in refunds:
-        for one in refund.lines:
+    for grant in grants:
+        for one in grant.lines:
             left[one.sku] -= one.amount
     for sku, rest in left.items():
         if rest < 0:
-            yield Difference(case.key, f"at most the price of {sku} refunded", f"{-rest} more")
-    shipping = sum(one.gross for refund in refunds for one in refund.shipping)
+            yield Difference(case.key, f"at most the price of {sku} granted", f"{-rest} more")
+    shipping = sum(one.gross for grant in grants for one in grant.shipping)
     if shipping > (paid := sum(one.gross for one in order.quote.shipping)):
-        yield Difference(case.key, f"at most {paid} refunded for shipping", shipping)
+        yield Difference(case.key, f"at most {paid} granted for shipping", shipping)
     for line in order.lines:
         if not 0 <= line.uncharged <= min(cancelled_worth(line), order.total - order.captured):
             yield Difference(case.key, f"only cancelled units of {line.sku} uncharged", line.uncharged)
@@ -60,15 +157,15 @@ def refund_goods(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("refunded_shipped")
 def refunded_shipped(case: Case) -> Iterator[Difference]:
     """A line is not shipped after its whole price was refunded."""
-    made = [event for event in case.events if event.type in ("refund.pending", "shipment.shipped")]
-    refunds = {one.number: one for one in case.refunds if one.state in ("pending", "succeeded")}
+    made = [event for event in case.events if event.type in ("grant.approved", "shipment.shipped")]
+    grants = {one.number: one for one in _valid(case) if not one.is_migrated}
     shipments = {one.number: one for one in case.shipments}
     left = {line.sku: line.total for line in case.order.lines}
     refunded: set[str] = set()
     for event in made:
         number = event.data.get("number", 0)
-        if event.type == "refund.pending" and number in refunds:
-            for one in refunds[number].lines:
+        if event.type == "grant.approved" and number in grants:
+            for one in grants[number].lines:
                 left[one.sku] = left.get(one.sku, 0) - one.amount
                 if one.amount and left[one.sku] <= 0:
                     refunded.add(one.sku)
@@ -81,7 +178,7 @@ def refunded_shipped(case: Case) -> Iterator[Difference]:
 def refunded_missed(case: Case) -> Iterator[Difference]:
     """While units that did not arrive are neither shipped again nor cancelled, staff refund no unit of their line,
     except with all the money that the shop has. Otherwise a lost unit could be refunded twice."""
-    refunds = {one.number: one for one in case.refunds}
+    grants = {one.number: one for one in case.grants if one.origin != "provider"}
     shipments = {one.number: one for one in case.shipments}
     missed: Counter[str] = Counter()  # `-=` stops at 0
     lost: set[int] = set()
@@ -100,14 +197,10 @@ def refunded_missed(case: Case) -> Iterator[Difference]:
             elif number not in lost:
                 lost.add(number)
                 missed += goods
-        elif event.type == "order.dispute_opened":
-            given += event.data.get("amount", 0)
-        elif event.type == "order.dispute_won":
-            given -= event.data.get("amount", 0)
-        elif event.type.startswith("refund.") and (refund := refunds.pop(number, None)):
-            given += refund.amount
-            if given < case.order.captured and not refund.return_number:
-                for line in refund.lines:
+        elif event.type == "grant.approved" and (grant := grants.get(number)) and not grant.is_migrated:
+            given += grant.amount
+            if given < case.order.captured and not grant.return_number:
+                for line in grant.lines:
                     if line.quantity and not line.is_cancelled and missed[line.sku]:
                         expected = f"no unit of {line.sku}, of which {missed[line.sku]} did not arrive"
-                        yield Difference(case.part("refund", number), expected, line.quantity)
+                        yield Difference(case.part("grant", number), expected, line.quantity)

@@ -1,7 +1,7 @@
 """Checks of stored responses, and of carts.
 
-The services keep their responses for requests that are repeated. A response must name an order, payment, refund,
-shipment or return that exists. A cart that was ordered and its order must name each other.
+The services keep their responses for requests that are repeated. A response must name an order, or a part of an
+order, that exists. A cart that was ordered and its order must name each other.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
 RESPONSE: Final = declare(
     "answered_order",
-    "If a stored response names an order, payment, refund, shipment or return, that one exists. An order that was"
+    "If a stored response names an order or a part of one, such as a payment, that one exists. An order that was"
     " placed belongs to the user who placed it.",
 )
-_PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|refund|shipment|return)s/(\d+))?")
+_PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|grant|refund|shipment|return)s/(\d+))?")
 
 
 class _Response(Struct, frozen=True):
