@@ -189,14 +189,15 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
 
 
 async def _dispute(paid: PaidShop) -> int:
-    """Add an order with a repeated refund, withheld money and an open dispute. Return its id."""
+    """Add an order with an open grant, a return for nothing, and an open dispute. Return its id."""
     order = await paid.placed({"pot": 2})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
     await paid.paid(order, "tok_refund_fails")
     await paid.becomes(order, payment_status="paid")
-    for number in (1, 2):
-        await paid.did(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
-        await _until(paid, f"{path}/refunds/{number}", "state", "failed")
+    await paid.did(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
+    await _until(paid, f"{path}/refunds/1", "state", "failed")
+    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
+    await _until(paid, f"{path}/refunds/2", "state", "failed")
     await paid.did(paid.staff, f"{path}/shipments", {})
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})

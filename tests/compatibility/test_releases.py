@@ -35,6 +35,15 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import compare_erased, problem
 from tests.support.stores import embedded_store
 
+# Granted, paid out, pending and owed. The disputed order has two failed refunds of one goodwill, and a return for 0.
+_OWED = {
+    "returned": [2500, 2500, 0, 0],
+    "cancelled": [1250, 1250, 0, 0],
+    "credited": [3000, 3000, 0, 0],
+    "refund failed": [100, 0, 0, 100],
+    "disputed": [100, 0, 0, 100],
+}
+
 
 def test_this_version_has_its_archive_and_is_named_everywhere() -> None:
     version = kvstore.__version__
@@ -155,7 +164,11 @@ async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
     shop = paid.shop
     paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
     for path, then in facts.answers.items():
-        assert _as_then(await paid.get(path, paid.staff), then) == then, path
+        assert _as_then(await _in_old_names(paid, path), then) == then, path
+    for name, owed in _OWED.items():
+        if name in facts.orders:
+            overview = await paid.get(f"/v1/orders/{facts.orders[name]}/overview", paid.staff)
+            assert [overview["balance"][figure] for figure in ("granted", "paid_out", "pending", "owed")] == owed, name
     for path, then in facts.own_responses.items():
         assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
     for email, secret in facts.second_factors.items():
@@ -191,6 +204,15 @@ async def _sells(paid: PaidShop, facts: Facts) -> None:
     await paid.becomes(new, payment_status="paid")
     (invoice,) = await paid.get(f"/v1/orders/{new['id']}/documents")
     assert invoice["number"] > newest["number"]
+
+
+async def _in_old_names(paid: PaidShop, path: str) -> Any:
+    """Return a response with the fields that 3.0.0 has moved from refunds to their grants, or has renamed."""
+    now = await paid.get(path, paid.staff)
+    if path.endswith("/refunds"):
+        grants = path.removesuffix("refunds") + "grants"
+        return [await paid.get(f"{grants}/{one['grant']}", paid.staff) | one for one in now]
+    return [one | {"refund": one["grant"]} for one in now] if path.endswith("/returns") else now
 
 
 def _as_then(now: Any, then: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -13,13 +14,12 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
-from services.contracts.orders import RefundOrigin
-from services.contracts.states import RefundEvent
+from services.contracts.orders import RefundLine
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.orders import part_key
-from services.orders.rules import payment_rules
+from services.orders.rules import refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.store import migrations
 from services.shared.store.migrations import Conversion, Migration, Migrations, Position
@@ -34,6 +34,7 @@ from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
+from tests.support.shop.old_releases import charge_back_as_in_1_0_0, without_grants
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import as_program
 from tests.support.shop.shop import Shop, problem
@@ -211,18 +212,12 @@ async def test_collected_links_are_deleted_and_other_emails_stay(store: kvstore.
 
 async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
     """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
-
-    def record(draft: Draft) -> None:
-        for _ in range(2):
-            payment_rules.add_refund(draft, RefundEvent.FIND, 1, 1000, "charged_back", origin=RefundOrigin.CHARGEBACK)
-
     order = await paid.placed({"cup": 2})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     await paid.stop_workers()
     await _at_the_desk(paid, "chargeback", {"amount": 2000}, at="control")
-    await OrderStore(paid.shop.store).apply(order["id"], record)
-    await paid.shop.store.delete(MIGRATIONS.position_key)
+    await charge_back_as_in_1_0_0(paid.shop.store, order["id"], 1000, 1000)
     return order
 
 
@@ -241,7 +236,7 @@ async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: Pa
         await store.delete(MIGRATIONS.position_key)
     paid.start_patient_worker()
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled", refunded=500)
+    assert (await paid.becomes(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
     assert (await audit(store, paid.books)).violations == []
 
 
@@ -263,12 +258,39 @@ async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: P
     await store.txn(success=[poll])
     await until(has_polled, PATIENCE_S, "the worker has run the job")
     assert await money_of(store, order) == (2000, 0, 500)
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled", refunded=2500)
+    assert (await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
     await MIGRATIONS.run(store)
-    assert await money_of(store, order) == (500, 2000, 0)
+    assert await money_of(store, order) == (0, 2000, 500)
     assert not (await store.range(prefix=b"orders/migration/skipped/")).records
     assert (await audit(store, paid.books)).violations == []
+
+
+@pytest.mark.parametrize(("later", "owed", "code"), [("pot", 1250, "refund_failed"), ("cup", 0, "refund_unclear")])
+async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
+    paid: PaidShop, later: str, owed: int, code: str
+) -> None:
+    def refund(sku: str, draft: Draft) -> None:
+        number = refund_rules.refund(draft, None, "", [RefundLine(sku, 0, 1250)], in_addition=True).number
+        if number == 1:
+            refund_rules.refund_failed(draft, number, "refund_failed")
+        else:
+            refund_rules.refund_succeeded(draft, number, "re_2")
+
+    store = paid.shop.store
+    await paid.shop.stock(paid.staff, "pot", 10, price=1250)
+    order = await paid.placed({"cup": 2, "pot": 1})
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await paid.stop_workers()
+    for sku in ("cup", later):
+        await OrderStore(store).apply(order["id"], partial(refund, sku))
+    await without_grants(store, order["id"])
+    await MIGRATIONS.run(store)
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    assert (found.order.outstanding, found.order.attention_codes) == (owed, (code,))
+    assert (found.order.refunds, found.order.refunded) == (2, 1250)
+    assert (await audit(store)).violations == []
 
 
 async def test_the_auditor_refuses_records_that_are_not_migrated(store: kvstore.Client) -> None:

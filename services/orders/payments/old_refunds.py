@@ -11,7 +11,6 @@ import re
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
@@ -22,6 +21,7 @@ from services.orders.records.orders import (
     DECODERS,
     NOW_A_GRANT,
     Grant,
+    Order,
     Refund,
     address_key,
     decode_order,
@@ -50,7 +50,7 @@ class _OldRefund(Refund, frozen=True):
     repeats: tuple[tuple[int, int, int], ...] = ()
 
 
-class _OldOrder(Struct, frozen=True):
+class _OldOrder(Order, frozen=True):
     """`withheld` has the deductions on returns, each as an item and an amount."""
 
     withheld: tuple[tuple[int, int], ...] = ()

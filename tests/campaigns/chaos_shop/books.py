@@ -10,6 +10,7 @@ from decimal import Decimal
 import kvstore
 from services.orders.invoices.export import export
 from services.orders.providers.provider import Books, ChargeEntry, RefundEntry
+from services.orders.records.orders import decode_order, decode_payment, part_key
 from services.shared.store.ids import now_ms
 
 
@@ -24,15 +25,23 @@ async def paid_twice(all_books: Sequence[Books], excused: Container[str] = ()) -
 
 
 async def sums(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, tuple[int, int]]:
-    """Return for each provider the cents that the shop has kept: by the export for the accountant, and by its own
-    books. No money may move meanwhile. Raises `ProviderUnknown`."""
+    """Return for each provider the cents that the shop has kept and does not owe: by the export for the accountant,
+    and by its own books. No money may move meanwhile. Raises `ProviderUnknown`."""
     rows = list(csv.DictReader((await export(store, 0, now_ms())).decode().splitlines()))
+    owed: Counter[str] = Counter()  # the export takes a grant off before it is paid
+    async for record in store.scan(prefix=b"orders/order/"):
+        order = decode_order(record.value)
+        if order.outstanding and (payment := await store.get(part_key("payment", order.id, order.live_payment))):
+            owed[decode_payment(payment.value).provider] += order.outstanding
     found = {}
     for books in all_books:
         exported = sum(Decimal(row["gross"]) for row in rows if row["provider"] in books.method.names_on_books)
         taken = sum([one.charge.captured - one.charge.charged_back async for one in _charges(books)])
         given = sum([one.amount async for one in _refunds(books) if one.status == "succeeded"])
-        found[books.method.name] = int(100 * exported), taken - given
+        found[books.method.name] = (
+            int(100 * exported),
+            taken - given - sum(owed[name] for name in books.method.names_on_books),
+        )
     return found
 
 

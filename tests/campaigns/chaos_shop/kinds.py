@@ -17,7 +17,7 @@ from services.contracts.orders import CaptureMode, is_guest
 from services.contracts.prices import PriceMode
 from services.contracts.states import OrderState, RefundState
 from services.orders.records.invoices import SUMMARIES, decode_summary
-from services.orders.records.orders import PAYMENTS, decode_order, decode_payment, decode_refund
+from services.orders.records.orders import PAYMENTS, decode_grant, decode_order, decode_payment, decode_refund
 from tests.campaigns.chaos_shop.late_money import REFUNDS
 
 # A shorter campaign counts the kinds too, but may miss some by chance.
@@ -43,6 +43,7 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
     orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
     payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
     refunds = [decode_refund(record.value) async for record in store.scan(prefix=REFUNDS)]
+    grants = [decode_grant(record.value) async for record in store.scan(prefix=b"orders/grant/")]
     documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
     provider_of = {(one.order_id, one.attempt): one.provider for one in payments}
     sold, taken = [one for one in orders if one.captured], [one for one in payments if one.captured]
@@ -67,10 +68,13 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
         ),
         **{kind: outcomes.get(outcome, 0) for kind, outcome in _OUTCOMES.items()},
         "money arrives after its order has expired": sum(one.state is OrderState.EXPIRED for one in sold),
-        "a refund of lines": sum(bool(one.lines) for one in given),
-        "a refund of shipping": sum(bool(one.shipping) for one in given),
-        "a refund as goodwill": sum(not (one.lines or one.shipping) for one in given),
+        "a refund of lines": sum(bool(one.lines) for one in grants),
+        "a refund of shipping": sum(bool(one.shipping) for one in grants),
+        "a refund as goodwill": sum(one.is_goodwill for one in grants),
         "a refund to store credit": sum(one.to_credit for one in given),
+        "a failed refund is paid again": sum(
+            count > 1 for count in Counter((one.order_id, one.grant) for one in refunds if one.grant).values()
+        ),
         "a refund at Stripe": given_at["stripe"],
         "a refund of a transfer or of cash": given_at["bank_transfer"] + given_at["cash_on_delivery"],
         "a refund succeeds and fails later, at the sandbox": failed_later[False],

@@ -9,7 +9,7 @@ import pytest
 
 from demo.sandbox.adapter import CARD
 from services.contracts.orders import CaptureMode, LineItem
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from tests.services.orders.rules.order_rules import OrderRules
@@ -69,7 +69,7 @@ def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
     rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
 
     def refund(amount: int) -> str:
-        return refusal(rules, lambda draft: payment_rules.refund(draft, amount, "late"))
+        return refusal(rules, lambda draft: refund_rules.refund(draft, amount, "late"))
 
     assert refund(10) == "amount_too_large"
     assert refund(7) == ""
@@ -100,7 +100,7 @@ def test_after_the_last_refund_a_line_can_only_be_cancelled_completely(rules: Or
     """In the past it could not be cancelled at all, and not shipped either if it was not fully paid any more."""
     rules.begin([1, 3], [3, 3], CaptureMode.AUTOMATIC, 2)
     for _ in range(3):
-        assert refusal(rules, lambda draft: payment_rules.refund(draft, 1, "")) == ""
+        assert refusal(rules, lambda draft: refund_rules.refund(draft, 1, "")) == ""
         rules.work_off()
 
     def cancel(count: int) -> str:

@@ -136,12 +136,13 @@ async def test_a_failed_refund_is_not_paid_twice_if_a_restore_has_lost_its_repet
         await paid.stop_workers()
         await store.backup(tmp_path / "backup")
         paid.start_workers(1)
-        await paid.did(paid.staff, refunds, goodwill)
+        pay = f"/v1/orders/{order['id']}/grants/1/pay"
+        await paid.did(paid.staff, pay, {"via": "provider"})
         await refund_becomes(2, "succeeded")
 
     async with shop_from(tmp_path / "backup") as paid:
         await refund_becomes(2, "succeeded")
-        await problem(await paid.say(paid.staff, f"{refunds}/1/settle-outside", {"note": "sent"}), 409, "order_state")
+        await problem(await paid.say(paid.staff, pay, {"via": "outside"}), 409, "order_state")
         assert (await paid.charges())[0].refunded == 300
 
 

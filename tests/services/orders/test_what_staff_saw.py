@@ -53,7 +53,7 @@ async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(pai
         "payments/1/capture": {},
         "payments/1/mark-paid": {"amount": 1, "reference": "7"},
         "refunds": why,
-        "refunds/1/settle-outside": {"note": "sent"},
+        "grants/1/pay": {"via": "outside", "note": "sent"},
         "cancel-lines": {"lines": CUP, **why},
         "cancel": why,
     }.items():

@@ -110,9 +110,9 @@ async def test_each_parcel_of_a_return_has_an_event(paid: PaidShop) -> None:
     back = await approved(paid, path, cups(3))
     for number in (1, 2):
         found = await paid.did(paid.staff, f"{back}/receive", {"note": "checked", "received": cups(1)})
-        assert found["refund"] == number
+        assert found["grant"] == number
     found = await paid.did(paid.staff, f"{back}/receive", {"note": "it was worn", "refund_amount": 0})
-    assert found["refund"] == 2  # the newest refund
+    assert found["grant"] == 2  # the newest grant
     told = [type_ for type_ in await paid.types_of(order) if "received" in type_]
     assert told == ["return.partially_received", "return.partially_received", "return.received"]
     await paid.becomes(order, refunded=2 * 1250)

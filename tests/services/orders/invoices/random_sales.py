@@ -8,13 +8,13 @@ from msgspec.structs import asdict
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
-from services.contracts.orders import RefundLine
+from services.contracts.orders import GrantOrigin, RefundLine
 from services.contracts.prices import PriceMode, first_units, price_without, units_of
-from services.contracts.states import OrderState, RefundState
+from services.contracts.states import GrantState, OrderState
 from services.orders.invoices.contents import document_of
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.invoices import Cause, Counter
-from services.orders.records.orders import Order, OrderLine, Refund
+from services.orders.records.orders import Grant, Order, OrderLine
 
 _NAMES = ("Lamp", "Tea <green> & black", "茶杯", "Odd \uffff sign")
 _RATES = (19000, 7000, 5500, 9975, 0)
@@ -45,13 +45,13 @@ def _order(chance: Random) -> Order:
 
 def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     """Return an order and its documents. It is paid at once, in parts, or without a cancelled unit. Then a line may be
-    refunded, and that refund may fail."""
+    refunded, and that grant may be withdrawn."""
     order, settings = _order(chance), Invoicing(chance.choice(SELLERS), True, "Europe/Berlin", 10)
     country = chance.choice(("DE", "CH", "XK", ""))
     buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None
     documents: list[DocumentBody] = []
 
-    def issue(kind: DocumentKind, amount: int, refund: Refund | None = None, cancelled: tuple[int, ...] = ()) -> None:
+    def issue(kind: DocumentKind, amount: int, refund: Grant | None = None, cancelled: tuple[int, ...] = ()) -> None:
         uncharged = tuple(map(first_units, order.lines, cancelled))
         cause = Cause(
             kind,
@@ -81,8 +81,8 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     if chance.random() < 0.7:
         unit = units_of(line, 0, 1)
         named = (RefundLine(line.sku, 1, unit.gross),)
-        refund = Refund(
-            1, 1, 1, RefundState.SUCCEEDED, unit.gross, order.currency, "", "", 0, 0, lines=named, by_rate=(unit,)
+        refund = Grant(
+            1, 1, GrantState.SETTLED, GrantOrigin.STAFF, unit.gross, order.currency, "", 0, 0, named, (), (unit,)
         )
         issue(DocumentKind.CREDIT_NOTE, refund.amount, refund)
         if chance.random() < 0.3:

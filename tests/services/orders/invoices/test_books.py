@@ -57,7 +57,7 @@ class InvoicedRules(OrderRules):
 
     def issue(self, draft: Draft, stored: bytes) -> None:
         cause, earlier = decode_cause(stored), [one.summary for one in self.documents]
-        invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.refunds.get(cause.refund)
+        invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.grants.get(cause.refund)
         self.documents.append(document_of(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
 
     def place(self, quantities: list[int], prices: list[int]) -> None:
@@ -124,7 +124,7 @@ def test_the_refund_of_a_part_payment_gives_back_the_tax_of_its_invoice(rules: I
     rules.cancel(0)
     rules.work_off()
     assert (rules.order.refunded, rules.books) == (600, ())
-    assert rules.full_order().refunds[1].by_rate == rules.documents[0].summary.by_rate
+    assert rules.full_order().grants[1].by_rate == rules.documents[0].summary.by_rate
 
 
 def test_a_part_payment_takes_no_refund_until_its_goods_are_known(rules: InvoicedRules) -> None:

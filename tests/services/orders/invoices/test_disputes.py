@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 from typing import Any
 
+import pytest
+
 from services.admin.audit.run import audit
-from services.contracts.orders import RefundOrigin
-from services.contracts.states import RefundEvent
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
-from services.orders.rules import payment_rules, reconciliation_rules
+from services.orders.rules import reconciliation_rules
 from tests.services.orders.invoices.test_invoices import exported, paid, sold
+from tests.support.shop.old_releases import charge_back_as_in_1_0_0
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.shop import problem
 
 __all__ = ["paid"]
 
@@ -35,7 +36,6 @@ async def test_a_dispute_is_an_entry_for_staff_and_the_accountant(paid: PaidShop
     before = await paid.get(path)
     await bank_has(paid, order_id, 2870)
     assert [one["kind"] for one in await paid.get(f"{path}/documents")] == ["invoice"]
-    await problem(await paid.say(paid.staff, f"{path}/refunds", {"reason": "sorry"}), 422, "amount_too_large")
     await bank_has(paid, order_id, 0)
     assert await paid.get(path) == before
     await bank_has(paid, order_id, 1000)
@@ -45,14 +45,27 @@ async def test_a_dispute_is_an_entry_for_staff_and_the_accountant(paid: PaidShop
     assert (overview["order"], overview["refunds"], overview["disputes"]) == (before, [], None)
     assert "refund" not in json.dumps(await paid.get(f"{path}/events"))
     assert (await paid.get(f"{path}/overview", paid.staff))["disputes"] == {"won": 2870, "lost": 1000}
-    assert (await paid.did(paid.staff, f"{path}/refunds", {"reason": "the rest"}))["amount"] == 1870
+    assert (await paid.did(paid.staff, f"{path}/refunds", {"reason": "everything"}))["paid_out"] == 1870
     assert await entries(paid) == [
         ("invoice", "4.58", "28.70"),
         ("dispute_opened", "0.00", "-28.70"),
         ("dispute_won", "0.00", "28.70"),
         ("dispute_opened", "0.00", "-10.00"),
         ("dispute_lost", "0.00", "0.00"),
+        ("credit_note", "-4.58", "-28.70"),
+        ("adjustment_in", "0.00", "10.00"),
     ]
+
+
+@pytest.mark.parametrize("is_cancelled_first", [True, False])
+async def test_an_unshipped_order_with_a_lost_dispute_keeps_no_tax(paid: PaidShop, is_cancelled_first: bool) -> None:
+    order_id = await sold(paid)
+    await bank_has(paid, order_id, 2870, lost=0 if is_cancelled_first else 2870)
+    await paid.did(paid.staff, f"/v1/orders/{order_id}/cancel", {"reason": "stolen card"})
+    await bank_has(paid, order_id, 2870, lost=2870)
+    rows = await entries(paid)
+    assert [sum(Decimal(row[column]) for row in rows) for column in (1, 2)] == [0, 0]
+    assert await paid.get(f"/v1/orders/{order_id}/refunds") == []
 
 
 async def test_a_cancellation_refunds_the_disputed_money_only_when_the_dispute_is_won(paid: PaidShop) -> None:
@@ -68,13 +81,7 @@ async def test_a_cancellation_refunds_the_disputed_money_only_when_the_dispute_i
 async def test_a_chargeback_of_version_1_becomes_a_dispute(paid: PaidShop) -> None:
     order_id = await sold(paid)
     path = f"/v1/orders/{order_id}"
-    await OrderStore(paid.shop.store).apply(
-        order_id,
-        lambda draft: payment_rules.add_refund(
-            draft, RefundEvent.FIND, 1, 2870, "charged_back", origin=RefundOrigin.CHARGEBACK
-        ),
-    )
-    await paid.shop.store.delete(MIGRATIONS.position_key)
+    await charge_back_as_in_1_0_0(paid.shop.store, order_id, 2870)
     await MIGRATIONS.run(paid.shop.store)
     await bank_has(paid, order_id, 2870)
     assert await entries(paid) == [

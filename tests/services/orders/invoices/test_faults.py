@@ -18,7 +18,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.payments import reconciliation_rounds
 from services.orders.records.invoices import BUYERS, WAITING, Cause, summary_key
 from services.orders.records.orders import address_key, order_key
-from services.orders.rules import payment_rules
+from services.orders.rules import refund_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, exported, paid, run_job, sold
@@ -32,7 +32,7 @@ __all__ = ["paid"]
 async def refunded(paid: PaidShop, order_id: int, amount: int) -> None:
     await OrderStore(paid.shop.store).apply(
         order_id,
-        lambda draft: payment_rules.refund_succeeded(draft, payment_rules.refund(draft, amount, "").number, "re"),
+        lambda draft: refund_rules.refund_succeeded(draft, refund_rules.refund(draft, amount, "").number, "re"),
     )
 
 

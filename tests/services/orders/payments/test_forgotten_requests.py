@@ -55,7 +55,8 @@ async def test_a_forgotten_refund_is_not_taken_for_another_one_and_not_sent_twic
         assert refunds == [*refused, (300, "succeeded", None)]
         assert [one.amount for one in await provider.refunds()] == [300]
 
-        await paid.did(paid.staff, f"{path}/refunds", {"amount": 200, "reason": "the rest"})
+        rest = ("grants/1/pay", {"via": "provider"}) if refused else ("refunds", {"amount": 200, "reason": "more"})
+        await paid.did(paid.staff, f"{path}/{rest[0]}", rest[1])
         await paid.becomes(order, refunded=500)
         assert (await provider.charges())[0].charge.refunded == 500
 

@@ -85,7 +85,7 @@ async def test_an_accepted_transfer_confirms_its_order(paid: PaidShop, how: str)
     (sums,) = (await paid.get(f"/v1/order-statistics?{period}", paid.staff))["intervals"]
     assert (sums["paid"], sums["lost"], sums["revenue"]) == (1, 0, {"EUR": 1800})
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too late now"})
-    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
+    await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
     await paid.becomes(order, state="cancelled")
     assert await uses(paid) == 1
 

@@ -84,10 +84,12 @@ async def test_a_refund_that_fails_after_it_succeeded_is_owed_again(
         await paid.did(paid.buyer, f"{path}/payments/1/complete")
     await _needs_attention(paid, order, "refund_failed")
     seen = await paid.get(f"{path}/overview")
-    assert (seen["order"]["refunded"], seen["owed_refunds"]) == (0, [1])
+    assert (seen["order"]["refunded"], seen["balance"]["owed"]) == (0, 2500)
     await _auditor_agrees(paid)
-    await paid.did(paid.staff, f"{path}/refunds", {"reason": "once more"})
-    await problem(await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "cash"}), 409, "order_state")
+    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
+    await problem(
+        await paid.say(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "cash"}), 409, "order_state"
+    )
     await paid.becomes(order, refunded=2500)
     await _auditor_agrees(paid)
 
@@ -111,6 +113,9 @@ async def test_a_refund_that_was_already_made_at_the_provider_counts(paid: PaidS
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await _at_the_desk(paid, "refunds", {"amount": amount, "currency": "EUR"})
     paid._working = [paid.start_worker()]
+    if amount < 2500:  # the provider refused the whole amount, so staff retry the rest
+        await _needs_attention(paid, order, "refunded_at_provider")
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid.becomes(order, state="cancelled", refunded=2500)
     await _auditor_agrees(paid)
 
@@ -156,7 +161,7 @@ async def test_the_auditor_accepts_a_chargeback_after_a_refund_by_transfer(paid:
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await _needs_attention(paid, order, "refund_failed")
-    await paid.did(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "by transfer"})
+    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "by transfer"})
     await paid.becomes(order, state="cancelled")
     await _at_the_desk(paid, "chargeback", at="control")
     await _needs_attention(paid, order, "given_twice")

@@ -78,7 +78,7 @@ async def test_a_partial_refund_and_a_return(paid: PaidShop) -> None:
 
     late = {"amount": 500, "reason": "late"}
     refund = await paid.did(paid.staff, f"{path}/refunds", late)
-    assert (refund["state"], refund["amount"], refund["goodwill"]) == ("pending", 500, True)
+    assert (refund["state"], refund["amount"], refund["goodwill"]) == ("approved", 500, True)
     await paid.becomes(order, payment_status="partially_refunded", refunded=500)
     assert (await paid.get(f"{path}/refunds/1"))["state"] == "succeeded"
 
@@ -91,7 +91,7 @@ async def test_a_partial_refund_and_a_return(paid: PaidShop) -> None:
     await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
     receipt = {"note": "as new", "restocked": [{"sku": "cup", "quantity": 1}]}
     received = await paid.did(paid.staff, f"{path}/returns/1/receive", receipt)
-    assert (received["state"], received["refund"]) == ("received", 2)
+    assert (received["state"], received["grant"]) == ("received", 2)
     found = await paid.becomes(order, refunded=500 + 1250)
     assert found["return_status"] == "received"
     assert found["lines"][0]["returned"] == 1
@@ -114,7 +114,7 @@ async def test_a_refunded_unit_is_not_refunded_again_when_it_comes_back(paid: Pa
         await paid.did(paid.buyer, f"{path}/returns", {"lines": one, "reason": "broken"})
         await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
         received = await paid.did(paid.staff, f"{path}/returns/{number}/receive", {"note": "broken, yes"})
-        assert received["refund"] == refund
+        assert received["grant"] == refund
     await paid.becomes(order, refunded=2500)
 
 
@@ -318,10 +318,10 @@ async def test_after_a_failed_refund_is_settled_by_staff_the_order_is_cancelled(
     path = f"/v1/orders/{order['id']}"
     await paid.paid(order, "tok_refund_fails")
     await paid.becomes(order, payment_status="paid")
-    settled = {"note": "by transfer"}
-    await problem(await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", settled), 404, "not_found")
+    settled = {"via": "outside", "note": "by transfer"}
+    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", settled), 404, "not_found")
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    early = await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", settled)
+    early = await paid.say(paid.staff, f"{path}/grants/1/pay", settled)
     await problem(early, 409, "order_state")
 
     async def has_failed() -> bool:
@@ -329,33 +329,39 @@ async def test_after_a_failed_refund_is_settled_by_staff_the_order_is_cancelled(
 
     await until(has_failed, PATIENCE_S, "the refund has failed", poll_s=0.02)
     assert (await paid.get(path))["state"] == "cancelling"
-    await problem(await paid.say(paid.buyer, f"{path}/refunds/1/settle-outside", settled), 403, "forbidden")
-    refund = await paid.did(paid.staff, f"{path}/refunds/1/settle-outside", settled)
-    assert (refund["state"], refund["note"], refund["failure"]) == ("settled_outside", "by transfer", "refund_failed")
+    await problem(await paid.say(paid.buyer, f"{path}/grants/1/pay", settled), 403, "forbidden")
+    refund = await paid.did(paid.staff, f"{path}/grants/1/pay", settled)
+    assert (refund["state"], refund["note"], refund["grant"]) == ("settled_outside", "by transfer", 1)
     found = await paid.get(path)
     assert (found["state"], found["payment_status"], found["refunded"]) == ("cancelled", "refunded", 2500)
     assert await paid.stock_of("cup") == (10, 0, 0)
-    await problem(await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", settled), 409, "order_state")
+    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", settled), 409, "order_state")
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
-async def test_a_failed_refund_cannot_be_settled_if_another_one_replaced_it(paid: PaidShop) -> None:
+async def test_a_failed_refund_is_retried_and_not_granted_again(paid: PaidShop) -> None:
     order = await paid.placed()
-    path = f"/v1/orders/{order['id']}"
+    path, goodwill = f"/v1/orders/{order['id']}", {"reason": "goodwill", "amount": 1000}
     await paid.paid(order, "tok_refund_fails")
     await paid.becomes(order, payment_status="paid")
-    for number in (1, 2):
-        await paid.did(paid.staff, f"{path}/refunds", {"reason": "goodwill"})
-        await paid.becomes(order, payment_status="paid", refunded=0)
 
-        async def has_failed(path: str = f"{path}/refunds/{number}") -> bool:
-            return bool((await paid.get(path))["state"] == "failed")
+    async def is_open() -> bool:
+        return bool((await paid.get(f"{path}/grants/1"))["state"] == "open")
 
-        await until(has_failed, PATIENCE_S, "the refund has failed", poll_s=0.02)
-    await paid.did(paid.staff, f"{path}/refunds/2/settle-outside", {"note": "by transfer"})
-    twice = await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "by transfer"})
-    await problem(twice, 409, "order_state")
+    await paid.did(paid.staff, f"{path}/refunds", goodwill)
+    await until(is_open, PATIENCE_S, "the refund has failed", poll_s=0.02)
+    await problem(await paid.say(paid.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
+    assert (await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
+    await until(is_open, PATIENCE_S, "the retry has failed", poll_s=0.02)
+    await paid.stop_workers()
+    await paid.did(paid.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
+    balance = {"paid": 2500, "granted": 2000, "paid_out": 0, "pending": 1000, "owed": 1000, "unassigned": 0}
+    assert (await paid.get(f"{path}/overview"))["balance"] == balance
+    await problem(await paid.say(paid.buyer, f"{path}/grants/1/withdraw", {"note": "x"}), 403, "forbidden")
+    await paid.did(paid.staff, f"{path}/grants/1/withdraw", {"note": "entered twice"})
+    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", {"via": "outside"}), 409, "order_state")
+    assert (await paid.get(f"{path}/overview"))["balance"] == balance | {"granted": 1000, "owed": 0}
 
 
 async def test_an_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> None:

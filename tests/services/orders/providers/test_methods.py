@@ -158,19 +158,19 @@ async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidSho
     await paid.did(paid.staff, path(order, "/attended"), None)
     await codes_become(paid, order, "refund_by_hand")
     await paid.becomes(order, state="cancelling", refunded=0)
-    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "sent on Monday"})
+    await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
     await codes_become(paid, order)
 
-    failed, note = path(order, "/refunds/1/mark-failed"), {"note": "the account is closed"}
-    await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
-    for _ in range(2):  # the second transfer may come back as well
+    for number in (1, 2):  # the second transfer may come back as well
+        failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
+        await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
         await paid.did(paid.staff, failed, note)
         await problem(await paid.say(paid.staff, failed, note), 409, "order_state")
         seen = await paid.get(path(order, "/overview"))
-        assert (seen["order"]["refunded"], seen["owed_refunds"]) == (0, [1])
+        assert (seen["order"]["refunded"], seen["balance"]["owed"]) == (0, TOTAL)
         await codes_become(paid, order, "refund_failed")
-        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "to the new account"})
+        await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"})
         await paid.becomes(order, refunded=TOTAL)
     assert not (await audit(paid.shop.store)).violations
 
@@ -181,7 +181,7 @@ async def test_a_transfer_for_a_cancelled_order_has_to_be_sent_back(paid: PaidSh
     await paid.becomes(order, state="cancelled")
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"})
     await codes_become(paid, order, "late_capture", "refund_by_hand")
-    assert (await paid.get(path(order, "/overview")))["owed_refunds"] == [1]
+    assert (await paid.get(path(order, "/overview")))["balance"]["owed"] == TOTAL
 
 
 async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
@@ -220,7 +220,7 @@ async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_b
     # The carrier had the cash after all.
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"})
     await codes_become(paid, order, "late_capture", "refund_by_hand")
-    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
+    await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
 
 
@@ -242,7 +242,7 @@ async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
 
 
 async def owing(paid: PaidShop, *, is_completed: bool) -> Body:
-    """Return an order that was paid by transfer, and whose refund 1 waits for staff."""
+    """Return an order that was paid by transfer, and whose grant 1 waits for staff."""
     order, _ = await begun(paid, "bank_transfer")
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     if is_completed:
@@ -257,7 +257,7 @@ async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: Pa
     pending, failed, forgotten = [await owing(paid, is_completed=True) for _ in range(3)]
     cancelled, note = await owing(paid, is_completed=False), {"note": "x"}
     for order in (failed, cancelled):
-        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/refunds/1/mark-failed"), note)
     await paid.did(paid.staff, path(cancelled, "/attended"))
     by_ms = await erased(paid)
@@ -265,7 +265,7 @@ async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: Pa
     assert not (await audit(store)).violations
     for order in (pending, failed, cancelled):
         assert await has_address(paid, order)
-        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/attended"))
         assert not await has_address(paid, order)
     await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, is_last=True))

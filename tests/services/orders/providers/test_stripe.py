@@ -18,6 +18,7 @@ from services.admin.audit.run import audit
 from services.orders.payments import lost_webhooks
 from services.orders.providers.contract_tests import CHECKS
 from services.orders.providers.provider import (
+    Authorise,
     Declined,
     InvalidWebhook,
     Lookup,
@@ -246,3 +247,31 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
         assert (report.violations, report.checked["charges on the books"]) == ([], 3)
         await store.put(b"orders/reconcile/begun/other", b"")
         assert (await audit(store)).counts == {"forgotten_reconciliation": 1}
+
+
+@pytest.mark.parametrize(
+    ("movements", "lost"), [([-2000, 600], 1400), ([-1800, 540], 1400), ([-2000], 2000), ([], 2000)]
+)
+async def test_a_lost_dispute_counts_without_the_part_that_came_back(
+    fake: FakeStripe, movements: list[int], lost: int
+) -> None:
+    """The second case is a shop whose balance is in another currency."""
+    provider, key = fake.provider(), "1:1:authorise"
+    action = await provider.authorise(
+        Authorise(
+            key=key,
+            amount=2000,
+            currency="EUR",
+            token="",
+            reference="1",
+            return_url=RETURN_URL,
+            capture=True,
+            expires_ms=now_ms() + 3_600_000,
+        )
+    )
+    assert isinstance(action, RequiresAction)
+    dispute = fake.ledger.dispute(await fake.pay(action.url), 2000, "lost")
+    dispute["balance_transactions"] = [{"amount": one} for one in movements]
+    found = await provider.find(Lookup(key, now_ms(), action.charge_id))
+    assert isinstance(found, Succeeded)
+    assert (found.charge.charged_back, found.charge.lost) == (lost, lost)

@@ -55,9 +55,9 @@ async def test_staff_decide_nothing_on_the_money_of_their_own_order(paid: PaidSh
     assert "mark_paid" not in [one["name"] for one in seen["actions"]]
     await only_for_a_colleague(paid, order, "/payments/1/mark-paid", MONEY)
     await only_for_a_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
-    await only_for_a_colleague(paid, order, "/refunds/1/settle-outside", {"note": "x"})
+    await only_for_a_colleague(paid, order, "/grants/1/pay", {"via": "outside", "note": "x"})
     await only_for_a_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
-    await only_for_a_colleague(paid, order, "/attended/refund_failed")
+    await only_for_a_colleague(paid, order, "/grants/1/withdraw", {"note": "x"})
     await only_for_a_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
     await paid.did(thief, path(order, "/hold"))
     await only_for_a_colleague(paid, order, "/release")

@@ -1,0 +1,52 @@
+"""Turns an order into the records that 1.0.0 and 2.0.0 would have stored, for tests of the migrations."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+import kvstore
+from services.contracts.orders import RefundOrigin
+from services.contracts.states import RefundEvent
+from services.orders.migrations import MIGRATIONS
+from services.orders.order.order_store import OrderStore
+from services.orders.records.orders import events_of, order_key, part_prefix
+from services.orders.rules import refund_rules
+from services.orders.rules.draft import Draft
+
+
+async def without_grants(store: kvstore.Client, order_id: int, **refund_fields: Any) -> None:
+    """Move the purpose of each grant into its refunds, delete the grants with their events, and reset the migrations.
+    Each refund also gets `refund_fields`."""
+
+    async def read(prefix: bytes) -> dict[bytes, Any]:
+        return {one.key: msgspec.json.decode(one.value) async for one in store.scan(prefix=prefix)}
+
+    order = (await read(order_key(order_id)))[order_key(order_id)]
+    grants, refunds = [await read(part_prefix(kind, order_id)) for kind in ("grant", "refund")]
+    for refund in refunds.values():
+        grant = list(grants.values())[(refund.pop("grant") or refund["number"]) - 1]
+        refund |= {name: grant[name] for name in ("lines", "shipping", "by_rate", "return_number") if name in grant}
+        refund |= refund_fields
+    events = await read(events_of(order_id))
+    kept = [one for one in events.values() if not one["type"].startswith("grant.")]
+    kept = [one | {"seq": old["seq"]} for one, old in zip(kept, events.values(), strict=False)]
+    order = {name: value for name, value in order.items() if name not in ("grants", "outstanding")}
+    order["events"] -= len(events) - len(kept)
+    records = {order_key(order_id): order, **refunds, **dict(zip(events, kept, strict=False))}
+    deleted = [*grants, *list(events)[len(kept) :], MIGRATIONS.position_key]
+    puts = [kvstore.Put(key, msgspec.json.encode(value)) for key, value in records.items()]
+    await store.txn(success=[*puts, *map(kvstore.Delete, deleted)])
+
+
+async def charge_back_as_in_1_0_0(store: kvstore.Client, order_id: int, *amounts: int) -> None:
+    """Record chargebacks as refunds with credit notes."""
+
+    def record(draft: Draft) -> None:
+        for amount in amounts:
+            refund_rules.add_refund(draft, RefundEvent.FIND, amount, "charged_back", origin=RefundOrigin.PROVIDER)
+            refund_rules.balance(draft)
+
+    await OrderStore(store).apply(order_id, record)
+    await without_grants(store, order_id, origin="chargeback")
