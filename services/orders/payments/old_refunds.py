@@ -153,6 +153,8 @@ def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund]) -> None
         shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
         draft.want_attention(refund_rules.REFUND_FAILED)
+        if draft.order.disputes.taken or any(one.origin is not RefundOrigin.SHOP for one in refunds):
+            draft.want_attention(REFUND_UNCLEAR)  # 2.0.0 had another rule for setting such money off
 
 
 def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:

@@ -29,6 +29,7 @@ from services.orders.providers.provider import (
     InvalidWebhook,
     Lookup,
     Method,
+    Pending,
     ProviderRefused,
     Refund,
     RequiresAction,
@@ -59,7 +60,7 @@ class _ByHand:
         return Succeeded(Charge(request.charge, "", 0, 0, 0, is_voided=True))
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
-        raise ProviderRefused("by_hand", "Staff send this refund")
+        return Pending(request.charge)
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         return None

@@ -162,11 +162,11 @@ async def test_a_stream_and_the_pages_of_a_list_have_the_events_without_records(
         seen += await stream.content.readuntil(b"id: 4\n")
         await paid.stop_workers()
         await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-        seen += await stream.content.readuntil(b"id: 6\n")
-    assert [int(line[4:]) for line in seen.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6]
-    first = await paid.get(f"{path}/events?limit=3")
-    rest = await paid.get(f"{path}/events?limit=3&starting_after={first['next_cursor']}")
-    assert ([one["seq"] for one in first["data"] + rest["data"]], rest["has_more"]) == ([6, 5, 4, 3, 2, 1], False)
+        seen += await stream.content.readuntil(b"id: 7\n")
+    assert [int(line[4:]) for line in seen.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6, 7]
+    first = await paid.get(f"{path}/events?limit=4")
+    rest = await paid.get(f"{path}/events?limit=4&starting_after={first['next_cursor']}")
+    assert ([one["seq"] for one in first["data"] + rest["data"]], rest["has_more"]) == ([7, 6, 5, 4, 3, 2, 1], False)
 
 
 async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid: PaidShop) -> None:

@@ -310,6 +310,8 @@ async def test_a_refund_that_fails_needs_attention(paid: PaidShop) -> None:
     assert details["needs_attention"] == "refund_failed"
     assert await needing() == [order["id"]]
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/attended")
+    assert await needing() == [order["id"]]  # a debt cannot be dismissed
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"})
     assert await needing() == []
 
 

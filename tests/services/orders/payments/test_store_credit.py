@@ -197,7 +197,7 @@ async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_
     assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"] == ["refund_failed"]
     metrics = paid.shop.users.app[METRICS].registry
     assert metrics.get_sample_value("store_credit_stopped_total", {"reason": "daily_limit"}) == 1
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "x"})
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid.becomes(order, refunded=1000)
 
     tomorrow = CreditLedger(paid.shop.store_of_users, lambda: now_ms() + 24 * 3_600_000)
