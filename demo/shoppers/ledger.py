@@ -23,6 +23,7 @@ from msgspec import Struct
 from demo.shoppers.accounts import Account, Guest
 from demo.shoppers.tally import Tally
 from services.contracts.states import (
+    GRANT,
     ORDER,
     PAYMENT,
     REFUND,
@@ -63,6 +64,7 @@ def _reachable(machine: StateMachine[Any, Any], *without: StrEnum) -> dict[str, 
 _REACHABLE: Final = {
     "order": _reachable(ORDER, OrderEvent.LOSE_PAYMENT, OrderEvent.REOPEN),
     "payment": _reachable(PAYMENT, PaymentEvent.ARRIVE_LATE),
+    "grant": _reachable(GRANT),
     "refund": _reachable(REFUND, RefundEvent.REVERSE),
     "shipment": _reachable(SHIPMENT),
     "return": _reachable(RETURN),
@@ -229,13 +231,14 @@ class Ledger:
             body = (await note.account.ask("GET", "/v1/orders/{}", note.id)).body
             self.saw_order(note, known, body)
             for kind, path, number in (
-                ("payment", "payments", "attempt"), ("refund", "refunds", "number"),
+                ("payment", "payments", "attempt"), ("grant", "overview", "number"), ("refund", "refunds", "number"),
                 ("shipment", "shipments", "number"), ("return", "returns", "number"),
             ):  # fmt: skip
                 told = {fact for fact in known.states if fact[0] == kind}
                 if not told:
                     continue
                 parts = (await note.account.ask("GET", "/v1/orders/{}/" + path, note.id)).body
+                parts = parts["grants"] if kind == "grant" else parts
                 for part in parts:
                     self.saw(note, known, (kind, part[number]), part["state"])
                 for fact in told - {(kind, part[number]) for part in parts}:

@@ -35,6 +35,7 @@ _OVERTAKEN: Final = (
     "amount_too_large",
     "invalid_body",
     "too_many_refunds",
+    "refund_outstanding",
     "customer_erased",
     "precondition_failed",
 )
@@ -374,7 +375,7 @@ class Staff:
         offered = (await self._account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
         if any(one["provider"] == credit.PROVIDER for one in offered):
             body = {"reason": "it was the wrong colour", "to_credit": True}
-            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
+            await self._change("grant", "/v1/orders/{}/refunds", order_id, body=body)
             self._tally.outcomes["(refunds to store credit)"] += 1
 
     async def _refund(self, order_id: int) -> None:
@@ -392,19 +393,29 @@ class Staff:
                 if line["quantity"]:
                     bodies.append({"lines": [{**line, "quantity": 1}], "reason": "it came broken"})
             body = self._chance.choice(bodies)
-            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body, seen=overview["version"])
+            await self._change("grant", "/v1/orders/{}/refunds", order_id, body=body, seen=overview["version"])
 
     async def _attend(self, order: Any) -> None:
         details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
         if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
-            for action in await self._actions(order["id"], "settle_outside"):
-                path = "/v1/orders/{}/refunds/{}/settle-outside"
-                await self._change("refund", path, order["id"], action["number"], body={"note": "by transfer"})
+            await self._settle_grants(order["id"])
         overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order["id"])).body
         if overview["shipping_hold"] == "held":
             await self._do("/v1/orders/{}/release", order["id"], seen=overview["version"])
             self._tally.outcomes["(holds released)"] += 1
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
+
+    async def _settle_grants(self, order_id: int) -> None:
+        """Retry some open grants, withdraw a few, and pay the others by transfer."""
+        retriable = {one["number"] for one in await self._actions(order_id, "retry_refund")}
+        path = "/v1/orders/{}/grants/{}/"
+        for action in await self._actions(order_id, "settle_outside"):
+            kind, verb, body = "refund", "pay", {"via": "outside", "note": "by transfer"}
+            if action["number"] in retriable and self._happens(0.3):
+                body = {"via": "provider"}
+            elif self._happens(0.1):
+                kind, verb, body = "grant", "withdraw", {"note": "you took a replacement"}
+            await self._change(kind, path + verb, order_id, action["number"], body=body)
 
     async def _retry_parked(self) -> None:
         for parked in (await self._account.ask("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
@@ -429,8 +440,8 @@ class Staff:
         if not self._happens(0.1):
             known = note.known()
             received = await self._change("return", path + "receive", note.id, number, body=receipt)
-            if received["refund"]:
-                self._ledger.saw(note, known, ("refund", received["refund"]), "pending")
+            if received["grant"]:
+                self._ledger.saw(note, known, ("grant", received["grant"]), "approved")
             if received["state"] == "received":
                 return
         ending, body = ("close", {"note": "it never came"})
