@@ -14,6 +14,7 @@ from services.contracts.invoices import Summary
 from services.contracts.orders import (
     ActionBody,
     EventBody,
+    GrantOrigin,
     HoldReason,
     OrderAction,
     OrderPageBody,
@@ -29,7 +30,7 @@ from services.pages.wording import EVENTS_FOR_STAFF, N_
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 
 # No provider works on a bank transfer or on cash. So these states are told in other words.
-_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "pending": "to_be_sent", "voided": "cancelled"}
+_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
 
 
 class OrderView(OrderPageBody, frozen=True):
@@ -54,21 +55,18 @@ class OrderView(OrderPageBody, frozen=True):
         return self.names.get(sku, sku)
 
     def is_for_customer(self, event: EventBody) -> bool:
-        """Return whether the customer's history shows an event. It has none of a refund that they do not see."""
+        """Return whether the customer's history shows an event. It omits provisional grants, and hidden refunds."""
+        number = event.data.get("number")
         if event.type.startswith("refund."):
-            return any(one.number == event.data.get("number") for one in self.refunds)
+            return any(one.number == number for one in self.refunds)
+        if event.type.startswith("grant."):
+            return any(one.number == number and one.origin is not GrantOrigin.PROVIDER for one in self.grants)
         return event.type not in EVENTS_FOR_STAFF
 
-    def _is_by_hand(self, kind: str, number: int) -> bool:
-        """Return whether a part is a payment or refund whose money no provider moves."""
-        attempts = [number] if kind == "payment" else []
-        if kind == "refund":
-            attempts = [one.attempt for one in self.refunds if one.number == number and not one.to_credit]
-        return any(one.flow.is_by_hand for one in self.payments if one.attempt in attempts)
-
     def shown_state(self, kind: str, number: int, state: str) -> str:
-        """Return the key in `wording.STATES` for a state of a part, such as refund 2."""
-        return _BY_HAND[state] if state in _BY_HAND and self._is_by_hand(kind, number) else state
+        """Return the key in `wording.STATES` for a state of a part, such as payment 2."""
+        is_by_hand = kind == "payment" and any(one.flow.is_by_hand for one in self.payments if one.attempt == number)
+        return _BY_HAND.get(state, state) if is_by_hand else state
 
     @property
     def payment(self) -> PaymentBody | None:

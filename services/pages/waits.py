@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from services.contracts.orders import OrderBody, Party, PaymentFlow, PaymentStatus, ShippingHold, Step, Turn
 from services.contracts.prices import price_without
-from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
+from services.contracts.states import GrantState, OrderState, PaymentState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView
 from services.pages.visitor.localization import Reader
 from services.pages.wording import N_
@@ -82,13 +82,9 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
         yield Party.PROVIDER, N_("The bank has not decided the dispute about %(amount)s yet."), disputed
-    for refund in view.refunds:
-        if refund.state is RefundState.FAILED and refund.number in view.owed_refunds:
-            amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
-            yield Party.SHOP, N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount
-    if view.owed_rest:
-        amount = {"amount": reader.money(view.owed_rest, view.order.currency)}
-        yield Party.SHOP, N_("A refund has failed. The shop still has to refund %(amount)s."), amount
+    if paused := sum(one.outstanding for one in view.grants if one.state is GrantState.APPROVED):
+        amount: dict[str, object] = {"amount": reader.money(paused, view.order.currency)}
+        yield Party.PROVIDER, N_("A refund of %(amount)s is paused until the bank has decided the dispute."), amount
 
 
 def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
@@ -140,9 +136,9 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The shop has to approve or reject a request (return %(number)s)."), {"number": turn.number}
         case Step.SEND_GOODS_BACK:
             return N_("The goods have to be sent back to the shop (return %(number)s)."), {"number": turn.number}
-        case Step.SEND_REFUND | Step.PROCESS_REFUND:
-            refund = next(one for one in view.refunds if one.number == turn.number)
-            amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
-            if turn.step is Step.SEND_REFUND:
-                return N_("The shop has to send %(amount)s back."), amount
-            return N_("%(amount)s is being sent back through the payment provider."), amount
+        case Step.SEND_REFUND:
+            due = next(one.outstanding for one in view.grants if one.number == turn.number)
+            return N_("The shop has to send %(amount)s back."), {"amount": reader.money(due, order.currency)}
+        case Step.PROCESS_REFUND:
+            amount = reader.money(next(one.amount for one in view.refunds if one.number == turn.number), order.currency)
+            return N_("%(amount)s is being sent back through the payment provider."), {"amount": amount}

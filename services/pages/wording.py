@@ -41,8 +41,10 @@ STATES: Final = {
     "voided": (N_("Released"), "plain"),
     "failed": (N_("Failed"), "bad"),
     "pending": (N_("On its way"), "info"),
-    "to_be_sent": (N_("Not sent yet"), "warn"),
-    "succeeded": (N_("Refunded"), "good"),
+    "open": (N_("Not sent yet"), "warn"),
+    "settled": (N_("Refunded"), "good"),
+    "withdrawn": (N_("Withdrawn"), "plain"),
+    "succeeded": (N_("Sent"), "good"),
     "settled_outside": (N_("Paid in another way"), "good"),
     "shipped": (N_("Shipped"), "info"),
     "delivered": (N_("Delivered"), "good"),
@@ -58,7 +60,8 @@ STATES: Final = {
 # An event of a part is told as "Parcel 1: Shipped".
 PARTS: Final = {
     "payment": N_("Payment %(number)s"),
-    "refund": N_("Refund %(number)s"),
+    "grant": N_("Refund %(number)s"),
+    "refund": N_("Payout %(number)s"),
     "shipment": N_("Parcel %(number)s"),
     "return": N_("Return %(number)s"),
 }
@@ -111,8 +114,9 @@ WORK_LISTS: Final = {
 }
 ATTENTION: Final = {
     "late_capture": N_("The money arrived after the order was closed. Check that it was refunded."),
-    "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
-    "refund_by_hand": N_("Send the refund to the customer yourself. Then press “I have sent the money” at the order."),
+    "refund_failed": N_("A refund has failed. Retry it, pay it in another way, or withdraw it."),
+    "refund_by_hand": N_("Send the refund to the customer yourself. Then press “Mark as paid elsewhere” at the order."),
+    "refund_unclear": N_("The upgrade could not tell what this order still owes. Check its refunds, and correct them."),
     "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
     "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
     "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
@@ -127,8 +131,8 @@ ATTENTION: Final = {
     "customer_blocked": N_("The customer's account or email is blocked. Cancel the order, or release it."),
     "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
-    "dispute_won": N_("You have won the dispute, and have the money again. Cancelled or returned goods are refunded."),
-    "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, and ask your accountant about the tax."),
+    "dispute_won": N_("You have won the dispute, and have the money again. Paused refunds are paid out now."),
+    "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, so that a credit note corrects their tax."),
     "document_failed": N_("An invoice or a credit note could not be made. Have the cause removed, then run its job."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped units, and check the refunds."),
 }
@@ -334,6 +338,7 @@ REFUSALS: Final = {
     "total_too_large": LINE_PROBLEMS["total_too_large"],
     "cart_empty": N_("Your cart is empty."),
     "too_many_carts": N_("You have too many carts. Order one of them first."),
+    "refund_outstanding": N_("The shop still owes an earlier refund. Pay that one, or confirm that this is another."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
     "order_in_doubt": N_(
@@ -452,15 +457,18 @@ def device_name(user_agent: str) -> str:
     return ", ".join(found) if all(found) else user_agent
 
 
+_ADJUSTMENT: Final = N_("This books the amount of a credit note where its money really went.")
 # The name of each kind of document, and the sentence below its sums.
 DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
     "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No money goes back.")),
-    "credit_note": (N_("Credit note"), N_("This amount was refunded.")),
+    "credit_note": (N_("Credit note"), N_("This amount is credited to you.")),
     "correction": (N_("Correction"), N_("This cancels the credit note that it refers to.")),
     "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),
     "recovery": (N_("Recovery"), N_("This amount had gone back to the customer twice, and has come back.")),
     "dispute_opened": (N_("Dispute opened"), N_("The customer's bank has taken this amount back. It is not a refund.")),
     "dispute_won": (N_("Dispute won"), N_("The customer's bank has returned this amount to the shop.")),
     "dispute_lost": (N_("Dispute lost"), N_("The bank keeps this amount, which it took when the dispute was opened.")),
+    "adjustment_in": (N_("Adjustment"), _ADJUSTMENT),
+    "adjustment_out": (N_("Adjustment"), _ADJUSTMENT),
 }

@@ -73,8 +73,7 @@ decode_unsent: Final = msgspec.json.Decoder(Unsent).decode
 
 def collect(unsent: Unsent, kinds: Collection[OwnerMailKind], news: Iterable[tuple[int, str]]) -> None:
     """Add the notices of these kinds to `unsent`. Each is the id of an order and a name."""
-    for order_id, name in news:
-        heading = _heading(name)
+    for order_id, heading in dict.fromkeys((order_id, _heading(name)) for order_id, name in news):
         if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
             orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
 

@@ -68,7 +68,7 @@ def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice
         notice
         for notice in _of_customer(after)
         if notice not in known
-        # A failure corrects our earlier email. Without one, staff have to find out first whether the money is owed.
+        # A failure corrects our earlier email. Without one, staff decide first how the grant is paid.
         and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in known)
     ]
 
@@ -132,8 +132,10 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
     for number, one in found.returns.items():
         yield Notice(OrderEmail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
     for number, refund in found.refunds.items():
-        if refund.is_for_customer and refund.state is not RefundState.PENDING:
-            yield Notice(OrderEmail.REFUNDED if refund.state in _GIVEN_BACK else OrderEmail.REFUND_FAILED, number)
+        if refund.is_for_customer and refund.state in _GIVEN_BACK:
+            yield Notice(OrderEmail.REFUNDED, number)
+        elif refund.is_for_customer and refund.state is RefundState.FAILED and (order.outstanding or not refund.grant):
+            yield Notice(OrderEmail.REFUND_FAILED, number)
 
 
 def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts import credit
-from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, ProofBody, is_guest
+from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, Payout, ProofBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.order_view import (
@@ -34,6 +34,7 @@ from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
+_TO_CREDIT: Final = N_("The refund goes to the customer's store credit.")
 _JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
 
 
@@ -155,17 +156,14 @@ async def refund(visit: Visit) -> None:
     if ("lines" in body or "shipping" in body) + ("amount" in body) + ("everything" in visit.form) != 1:
         raise Refusal("refund_unclear")
     body["reason"] = visit.text("reason")
-    body["to_credit"] = "to_credit" in visit.form
+    body |= {name: name in visit.form for name in ("to_credit", "in_addition")}
     try:
         await visit.command(order_path(visit, "/refunds"), body)
     except Refusal as refusal:  # otherwise the `amount` of a line would mark the field for goodwill
         fields = {f"/lines/{place}/amount": pointer_to(f"reduction:{line['sku']}") for place, line in enumerate(lines)}
         refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
         raise
-    if body["to_credit"]:
-        visit.say(N_("The refund goes to the customer's store credit."))
-    else:
-        visit.say(N_("The refund is recorded."))
+    visit.say(_TO_CREDIT if body["to_credit"] else N_("The refund is recorded."))
 
 
 async def ship(visit: Visit) -> None:
@@ -260,11 +258,12 @@ async def receive(visit: Visit) -> None:
     visit.say(N_("The goods are received."))
 
 
-def _with_note(kind: str, verb: str, notice: str) -> Action:
-    """Return the action of a form that has only a note."""
+def _with_note(kind: str, verb: str, notice: str, **fixed: str) -> Action:
+    """Return the action of a form that has at most a note. `fixed` are further fields of the request."""
 
     async def act(visit: Visit) -> None:
-        await visit.command(_part(visit, kind, verb), {"note": visit.text("note")})
+        note = {"note": visit.text("note")} if "note" in visit.form else {}
+        await visit.command(_part(visit, kind, verb), fixed | note)
         visit.say(notice)
 
     return act
@@ -286,7 +285,10 @@ _ACTIONS: Final[dict[str, Action]] = {
     "accept-late": accept_late,
     "confirm": confirm_order,
     "refund": refund,
-    "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
+    "retry-refund": _with_note("grants", "pay", N_("The refund is being sent again."), via=Payout.PROVIDER),
+    "pay-as-credit": _with_note("grants", "pay", _TO_CREDIT, via=Payout.STORE_CREDIT),
+    "settle": _with_note("grants", "pay", N_("The refund is marked as paid."), via=Payout.OUTSIDE),
+    "withdraw": _with_note("grants", "withdraw", N_("The refund is withdrawn.")),
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
     "hold": hold,
     "release": release,

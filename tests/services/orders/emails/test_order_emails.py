@@ -101,11 +101,12 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
 
     found = await OrderStore(store).read(order["id"])
     assert found is not None
-    failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
+    paid_again = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
+    failed = replace(paid_again, order=replace(found.order, outstanding=500))
     assert news_for_customer(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
     # Emails may be late, and overtake each other. The last one that the customer gets must be true.
     assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
-    assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
+    assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (paid_again, failed)] == [True, False]
 
 
 async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:

@@ -9,18 +9,21 @@ from msgspec.structs import replace
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.events import ORDER_TYPES
-from services.contracts.orders import CaptureMode, Disputes, HoldReason, LineItem, Party, PaymentFlow, Step
+from services.contracts.orders import CaptureMode, Disputes, GrantOrigin, HoldReason, LineItem, Party, PaymentFlow, Step
+from services.contracts.shop import OwnerMailKind
 from services.contracts.states import (
     MACHINES,
+    GrantState,
     OrderState,
     PaymentState,
     RefundState,
     ReturnState,
     ShipmentState,
 )
+from services.orders.emails.owner import Unsent, collect
 from services.orders.emails.seller import Papers
 from services.orders.emails.template_values import EXAMPLES, values_of
-from services.orders.records.orders import Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import turns_of
 from services.orders.rules.notifications import OrderEmail, news_for_customer, news_for_shop
@@ -45,6 +48,9 @@ SILENT = {
     "payment.voiding": "the order ends, which is told, or the customer has just chosen another way to pay",
     "payment.voided after voiding": "the same",
     "payment.failed": "the customer sees it at the checkout. A stranger's false card must not cause an email",
+    "grant.approved": "a refund follows, and its result is told",
+    "grant.settled": "it comes with a refund or a lost dispute, which is told",
+    "grant.withdrawn": "staff have done it themselves, and the order's page shows the customer their note",
     "refund.pending": "it is the provider's turn, and its result is told",
     "refund.failed after pending": WITH_A_CODE,
     "shipment.delivered": "the customer has the parcel",
@@ -87,8 +93,12 @@ def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
         return paying(state, was_authorised=source in ("authorised", "capturing")) if state else NEW
     if state is None:
         return PAID
+    grant = Grant(1, 1, GrantState.APPROVED, GrantOrigin.STAFF, 5, "EUR", "late", 1, 1)
+    if noun == "grant":
+        return replace(PAID, grants={1: replace(grant, state=state)})
     if noun == "refund":
-        return replace(PAID, refunds={1: Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1)})
+        refund = Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1, grant=1)
+        return replace(changed(PAID, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund})
     if noun == "shipment":
         missing = CUP if state is source else ()
         return replace(
@@ -159,6 +169,14 @@ def test_each_dispute_reaches_the_owner_once() -> None:
         for one in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
     )
     assert list(map(news_for_shop, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
+
+
+def test_the_owner_reads_of_an_open_grant_once() -> None:
+    owing, unsent = example("grant", GrantState.OPEN), Unsent()
+    assert owing is not None
+    news = news_for_shop(PAID, changed(owing, needs_attention="refund_failed"))
+    collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in news])
+    assert {heading: orders.count for heading, orders in unsent.news.items()} == {Step.SEND_REFUND: 12}
 
 
 def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:

@@ -75,9 +75,9 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "shipments", "carrier", "tracking", lines=CUP)
     await send(order, "shipments/2/take-back", "reason", restocked=CUP)
     await send(order, "cancel-lines", "reason", lines=[{"sku": "cup", "quantity": 3}])
-    await send(order, "refunds", "reason", amount=1)
-    for number in (1, 2):  # a refund that is owed would keep the personal data
-        await send(order, f"refunds/{number}/settle-outside", "note")
+    await send(order, "refunds", "reason", amount=1, in_addition=True)
+    await send(order, "grants/1/pay", "note", via="outside")  # a refund that is owed would keep the personal data
+    await send(order, "grants/2/withdraw", "note")
     await send(order, "returns", "reason", lines=CUP)
     await send(order, "returns/1/reject", "note")
     await send(order, "returns", "reason", lines=CUP)
@@ -175,7 +175,7 @@ async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: 
     await guest.waits_for("The order is cancelled")
     await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
     await staff.waits_for("Send the refund to the customer")
-    assert "Not sent yet" in staff.text("#refund-1")
+    assert "Not sent yet" in staff.text("#grant-1")
     assert "Refund 1 · Not sent yet" in staff.text("#story")
     assert "At the provider" not in staff.text("#story")
     await (await guest.open(path)).submit("erase", status=409)

@@ -54,7 +54,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("close-1", {"note": "the other one did not"})
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5"})
-    await staff.waits_for("Total €90.00 Paid €90.00 Refunded €55.00", "#sums")
+    await staff.waits_for("Total €90.00 Paid €90.00 Refunds granted €55.00 Refunded €55.00", "#sums")
     assert "Nothing is left to do" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
     await staff.open("/staff")
@@ -71,8 +71,8 @@ async def test_a_form_counts_only_for_the_order_that_its_page_showed(pages: Page
     await staff.submit("refund", {"reduction:cup": "5", "reason": "a scratch"}, 412)
     assert "The order has changed" in staff.text("[role=alert]")
     await staff.submit("refund")
-    assert "€5.00" in staff.text("#refund-2")
-    assert (await paid.get(f"/v1/orders/{order['id']}/refunds"))[1]["lines"][0]["sku"] == "cup"
+    assert "€5.00" in staff.text("#grant-2")
+    assert (await paid.get(f"/v1/orders/{order['id']}/grants/2"))["lines"][0]["sku"] == "cup"
 
 
 async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages) -> None:
@@ -88,7 +88,6 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     await staff.waits_for("A refund has failed", "#attention")
     await staff.open(str(staff.page.select("#attention a")[0]["href"]))
     await staff.submit("settle-1", {"note": "by transfer"})
-    await staff.submit("attend-refund_failed")
     assert "Be kind" in staff.text("#notes")
     assert "Be kind" not in (await customer.open()).html
     await staff.open("/staff")
@@ -104,20 +103,6 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     }.items():  # fmt: skip
         assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
     assert "The search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
-
-
-async def test_the_pages_show_the_rest_of_a_failed_refund(pages: Pages) -> None:
-    customer, staff = await (await pages.customer("ada@example.com")).buy({"cup": 1}), await pages.staff()
-    await customer.waits_for("Paid €12.50", "#sums")
-    await staff.open(f"/staff{customer.url.path}")
-    await staff.submit("refund", {"amount": "5", "reason": "late"})
-    await staff.waits_for("Refunded €5.00", "#sums")
-    await pages.paid.fail_refund()
-    await staff.waits_for("A refund of €5.00 has failed", "#waits")
-    await staff.submit("refund", {"amount": "2", "reason": "late"})
-    for visitor in (staff, customer):
-        await visitor.waits_for("The shop still has to refund €3.00")
-    assert "settle-1" not in staff.forms()
 
 
 async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(

@@ -1,0 +1,75 @@
+"""The order's page says what the shop owes, and keeps staff from paying it twice."""
+
+from __future__ import annotations
+
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+from tests.support.shop.paid_shop import API_KEY
+
+
+async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
+    """Return a customer and a member of staff, both on the page of a paid order. A cup costs 12.50."""
+    customer, staff = await (await pages.customer()).buy({"cup": cups}, card), await pages.staff()
+    await customer.waits_for("Paid", "#sums")
+    assert "efund" not in customer.text("#sums")
+    return customer, await staff.open(f"/staff{customer.url.path}")
+
+
+async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages) -> None:
+    customer, staff = await paid_order(pages)
+    await staff.submit("refund", {"amount": "5", "reason": "late"})
+    await staff.waits_for("Refunded €5.00", "#sums")
+    await pages.paid.fail_refund()
+    for visitor in (staff, customer):
+        await visitor.waits_for("Refunds granted €5.00 Refunded €0.00 Still to be refunded €5.00", "#sums")
+        assert "The shop has to send €5.00 back" in visitor.text("#waits")
+    assert {"retry-refund-1", "pay-as-credit-1", "settle-1", "withdraw-1"} <= staff.forms()
+    assert "still owes €5.00" in staff.text("#refund")
+
+    await staff.submit("refund", {"amount": "5", "reason": "late"}, 409)
+    assert "Pay that one" in staff.text("[role=alert]")
+    await staff.submit("refund", {"amount": "2", "reason": "a scratch", "in_addition": "on"})
+    await staff.waits_for("Refunds granted €7.00 Refunded €2.00 Still to be refunded €5.00", "#sums")
+    await staff.submit("retry-refund-1")
+    await staff.waits_for("Refunds granted €7.00 Refunded €7.00 Still to be refunded €0.00", "#sums")
+    assert "Payout 1: €5.00 · Failed Payout 3: €5.00 · Sent" in staff.text("#grant-1")
+    assert not staff.page.select("#attention-refund_failed, [name=in_addition]")
+
+
+async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(pages: Pages) -> None:
+    customer, staff = await paid_order(pages, card="tok_refund_fails")
+    await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
+    await staff.submit("refund", {"amount": "2", "reason": "late"})
+    await staff.waits_for("Still to be refunded €2.00", "#sums")
+    await staff.submit("return", {"pieces:cup": 1})
+    await staff.submit("approve-1", {"note": "yes"})
+    assert "still owes €2.00" in staff.text("#receive-1")
+    await staff.submit("receive-1")
+    await staff.waits_for("Paid €12.50 Refunds granted €12.50 Refunded €0.00 Still to be refunded €12.50", "#sums")
+    assert "refund" not in staff.forms()
+
+    await staff.submit("withdraw-1", {"note": "we agreed on a voucher"})
+    await staff.submit("pay-as-credit-2")
+    await customer.waits_for("Refunds granted €10.50 Refunded €10.50 Still to be refunded €0.00", "#sums")
+    assert "Withdrawn €2.00 late The shop says: we agreed on a voucher" in customer.text("#grant-1")
+    assert "As store credit" in customer.text("#grant-2")
+
+
+async def test_a_dispute_pauses_a_refund_and_is_set_against_it_when_lost(pages: Pages) -> None:
+    customer, staff = await paid_order(pages, cups=2)
+    (charge,) = await pages.paid.charges()
+
+    async def bank(path: str, **body: object) -> None:
+        url = pages.paid.psp.make_url(f"/control/charges/{charge.id}/{path}")
+        async with pages.paid.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+            assert response.ok, await response.text()
+
+    await bank("chargeback", amount=1000)
+    await staff.waits_for("In an open dispute €10.00", "#sums")
+    await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
+    await customer.waits_for("A refund of €3.00 is paused", "#waits")
+    assert "Already granted in refund 1 · A cup: €3.00" in staff.text("#cancel-lines")
+    await bank("chargeback/end", won=False)
+    await staff.waits_for("already got €7.00", "#refund")
+    assert "Already returned by the bank or the payment provider: €3.00" in (await customer.open()).text("#grant-1")
+    assert "ispute" not in customer.text("#sums")
