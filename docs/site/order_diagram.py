@@ -14,7 +14,7 @@ from enum import StrEnum
 from html import escape
 from typing import Any, Final, NamedTuple
 
-from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, StateMachine
+from services.contracts.states import GRANT, ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, StateMachine
 
 BOX_W: Final = 132
 BOX_H: Final = 34
@@ -46,8 +46,11 @@ _PAYMENT: Final[dict[str, Place]] = {
     "voiding": (4.4, 2.3),
     "voided": (6.0, 2.3),
 }
+_GRANT: Final[dict[str, Place]] = {
+    "approved": (0.6, 0), "settled": (3.1, 0), "open": (0.6, 1.1), "withdrawn": (3.1, 1.1),
+}  # fmt: skip
 _REFUND: Final[dict[str, Place]] = {
-    "pending": (0.6, 0), "succeeded": (1.85, 0), "failed": (1.85, 0.7), "settled_outside": (1.85, 1.5),
+    "pending": (0.6, 0), "succeeded": (1.85, 0), "failed": (1.85, 1.1), "settled_outside": (0.6, 1.1),
 }  # fmt: skip
 _SHIPMENT: Final[dict[str, Place]] = {
     "shipped": (0.6, 0), "delivered": (1.85, 0), "returned_to_sender": (0.6, 1.1), "lost": (1.85, 1.1),
@@ -94,11 +97,17 @@ _BENDS: Final[dict[tuple[str, str, str], Bend]] = {
     ("payment", "voiding", "captured"): ("r", -4, "b", 30, 0.7),
     ("payment", "partially_captured", "capturing"): ("t", -30, "b", -30, 0.3),
     ("payment", "capturing", "partially_captured"): ("b", 30, "t", 30, 0.3),
+    ("grant", "approved", "settled"): ("r", -12, "l", -12, 0.5),
+    ("grant", "approved", "open"): ("b", -40, "t", -40, 0.5),
+    ("grant", "open", "approved"): ("t", 30, "b", 30, 0.5),
+    ("grant", "open", "settled"): ("r", -12, "l", 0, 0.75),
+    ("grant", "settled", "open"): ("l", 13, "r", 1, 0.62),
+    ("grant", "approved", "withdrawn"): ("r", 8, "l", -6, 0.25),
+    ("grant", "open", "withdrawn"): ("r", 10, "l", 10, 0.6),
+    ("grant", "settled", "withdrawn"): ("b", 30, "t", 30, 0.5),
     ("refund", "", "succeeded"): ("t", 0, "t", 0, 0.5),
     ("refund", "succeeded", "failed"): ("b", 0, "t", 0, 0.5),
-    ("refund", "pending", "failed"): ("b", 0, "l", 0, 0.6),
-    ("refund", "failed", "settled_outside"): ("b", -45, "t", -45, 0.5),
-    ("refund", "settled_outside", "failed"): ("t", 45, "b", 45, 0.5),
+    ("refund", "pending", "failed"): ("r", 8, "t", -45, 0.55),
     ("shipment", "shipped", "returned_to_sender"): ("b", 0, "t", 0, 0.5),
     ("shipment", "shipped", "lost"): ("r", 8, "t", -45, 0.55),
     ("shipment", "shipped", "shipped"): ("t", -45, "t", 45, 0.5),
@@ -150,6 +159,7 @@ _PANELS: Final = (
     Panel(REFUND, _REFUND, 0, 660),
     Panel(SHIPMENT, _SHIPMENT, 0, 885),
     Panel(RETURN, _RETURN, 530, 660),
+    Panel(GRANT, _GRANT, 530, 885),
 )
 WIDTH: Final = 1310
 HEIGHT: Final = 1105
@@ -158,7 +168,7 @@ HEIGHT: Final = 1105
 def image() -> str:
     """Return the diagram as an HTML image. An inline SVG would apply its styles to the whole page."""
     source = f"data:image/svg+xml;base64,{b64encode(draw().encode()).decode()}"
-    return f'<img alt="The states of an order, a payment, a refund, a shipment and a return" src="{source}">'
+    return f'<img alt="The states of an order, a payment, a grant, a refund, a shipment and a return" src="{source}">'
 
 
 def draw() -> str:
