@@ -80,7 +80,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.REFUNDED: {
         **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
     },
-    OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
     TEST_EMAIL: {},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
@@ -170,6 +170,8 @@ def values_of(
             if kind is OrderEmail.REFUNDED:
                 is_of_staff = refund.grant and found.grants[refund.grant].origin is GrantOrigin.STAFF
                 values["message"] = refund.reason if is_of_staff else ""
+            else:  # a refund in the provider's dashboard may have settled no debt
+                values["is_owed"] = order.outstanding >= refund.amount
     return values
 
 

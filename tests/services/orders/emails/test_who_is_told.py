@@ -26,7 +26,7 @@ from services.orders.emails.template_values import EXAMPLES, values_of
 from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import turns_of
-from services.orders.rules.notifications import OrderEmail, news_for_customer, news_for_shop
+from services.orders.rules.notifications import Notice, OrderEmail, news_for_customer, news_for_shop
 from services.shared.emails.writing import Templates
 
 AT_THE_PROVIDER = "it is the provider's turn, and the customer waits at the checkout"
@@ -177,6 +177,15 @@ def test_the_owner_reads_of_an_open_grant_once() -> None:
     news = news_for_shop(PAID, changed(owing, needs_attention="refund_failed"))
     collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in news])
     assert {heading: orders.count for heading, orders in unsent.news.items()} == {Step.SEND_REFUND: 12}
+
+
+def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
+    failed, notice = example("refund", RefundState.FAILED), Notice(OrderEmail.REFUND_FAILED, 1)
+    assert failed is not None
+    address = PostalAddress("Ada", "1 Street", "", "1", "Town", "", "DE", "")
+    for owed in (0, 5):
+        values = values_of(changed(failed, outstanding=owed), notice, "en", "https://x.example/", address, Papers(), "")
+        assert ("still owe you" in Templates().write("1", notice.kind, "", "en", values).text) is bool(owed)
 
 
 def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:
