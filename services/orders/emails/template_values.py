@@ -81,6 +81,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
         **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
     },
     OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
+    OrderEmail.REFUND_WITHDRAWN: {**_OF_ORDER, "amount": "€5.00", "message": _MESSAGE},
     TEST_EMAIL: {},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
@@ -163,6 +164,8 @@ def values_of(
             is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
             values["goods"] = goods(one.received if is_received else one.to_come)
             values |= {"state": one.state.value, "message": one.note}
+        case OrderEmail.REFUND_WITHDRAWN:
+            values |= {"amount": money(found.grants[number].amount), "message": found.grants[number].note}
         case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:
             refund = found.refunds[number]
             values["amount"] = money(refund.amount)

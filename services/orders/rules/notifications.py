@@ -46,6 +46,7 @@ class OrderEmail(StrEnum):
     INVOICE_REISSUED = "order-invoice-reissued"
     REFUNDED = "order-refunded"
     REFUND_FAILED = "order-refund-failed"
+    REFUND_WITHDRAWN = "order-refund-withdrawn"
 
 
 # These are the customer's receipts. They ask for nothing, so they are sent however late.
@@ -131,6 +132,9 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
     for number, one in found.returns.items():
         yield Notice(OrderEmail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
+    for number, grant in found.grants.items():
+        if grant.note:  # staff have withdrawn it
+            yield Notice(OrderEmail.REFUND_WITHDRAWN, number)
     for number, refund in found.refunds.items():
         if refund.is_for_customer and refund.state in _GIVEN_BACK:
             yield Notice(OrderEmail.REFUNDED, number)

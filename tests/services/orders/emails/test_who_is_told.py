@@ -50,7 +50,6 @@ SILENT = {
     "payment.failed": "the customer sees it at the checkout. A stranger's false card must not cause an email",
     "grant.approved": "a refund follows, and its result is told",
     "grant.settled": "it comes with a refund or a lost dispute, which is told",
-    "grant.withdrawn": "staff have done it themselves, and the order's page shows the customer their note",
     "refund.pending": "it is the provider's turn, and its result is told",
     "refund.failed after pending": WITH_A_CODE,
     "shipment.delivered": "the customer has the parcel",
@@ -95,7 +94,7 @@ def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
         return PAID
     grant = Grant(1, 1, GrantState.APPROVED, GrantOrigin.STAFF, 5, "EUR", "late", 1, 1)
     if noun == "grant":
-        return replace(PAID, grants={1: replace(grant, state=state)})
+        return replace(PAID, grants={1: replace(grant, state=state, note="waived" if state == "withdrawn" else "")})
     if noun == "refund":
         refund = Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1, grant=1)
         return replace(changed(PAID, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund})
