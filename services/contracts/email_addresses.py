@@ -55,10 +55,9 @@ def normalise_email(email: str) -> str:
 
 
 def mailbox_of(email: str) -> str:
-    """Return the normalised address without the part from + to @. Emails to `ada+a@…` and `ada+b@…` reach the same
-    person, so they are counted together."""
-    local, at, domain = normalise_email(email).rpartition("@")
-    return f"{local.partition('+')[0] or local}{at}{domain}"
+    """Return the name under which emails to an address are counted. `ada+a@gmail.com` and `A.da@gmail.com` reach the
+    same person, so they have the same name."""
+    return inbox_of(normalise_email(email))
 
 
 def inbox_of(email: str) -> str:

@@ -31,6 +31,7 @@ ADDRESS_CHANGED: Final = "address.changed"
 ADDRESS_DELETED: Final = "address.deleted"
 SESSION_ENDED: Final = "session.ended"
 ALL_SESSIONS_ENDED: Final = "session.all_ended"
+EMAIL_SURGE: Final = "email.surge"
 
 ORDER_PLACED: Final = "order.placed"
 NOTE_ADDED: Final = "order.note_added"
@@ -39,7 +40,7 @@ PRODUCT_CREATED: Final = "product.created"
 PRODUCT_UPDATED: Final = "product.updated"
 
 INBOX_PATH: Final = "/v1/user-events"  # where the order service takes the events of the user service
-ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended`
+ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended` and `email.surge`
 
 _Moment = Annotated[int, Meta(ge=0, le=ID_MAX)]  # milliseconds since 1970
 
@@ -101,6 +102,12 @@ class ContactErased(Struct, frozen=True):
     order_id: Id
 
 
+class EmailSurge(Struct, frozen=True):
+    """The data of `email.surge`: the user service has sent `count` emails in this hour, which is unusually many."""
+
+    count: int
+
+
 # The data of the other events. Only the OpenAPI documents use these types, and tests hold the real events to them.
 _data: Final = partial(defstruct, kw_only=True, module=__name__)
 _USER: Final = ("user_id", int)
@@ -132,6 +139,7 @@ USER_TYPES: Final = _by_type(
     ([ACCOUNT_ERASED], AccountErased),
     ([GUEST_ERASED], GuestErased),
     ([CONTACT_ERASED], ContactErased),
+    ([EMAIL_SURGE], EmailSurge),
 )
 ORDER_TYPES: Final = _by_type(
     ([ORDER_PLACED], _data("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),

@@ -540,6 +540,7 @@ class HoldReason(StrEnum):
     PAYMENT_INQUIRY = "payment_inquiry"
     CUSTOMER_BLOCKED = "customer_blocked"
     HELD_BY_STAFF = "held_by_staff"
+    CHANGED_AFTER_RELEASE = "changed_after_release"
 
 
 class ShippingHold(StrEnum):

@@ -124,6 +124,9 @@ class Alarm(StrEnum):
     BACKUP_FAILED = "backup_failed"
     BACKUP_ON_SAME_DISK = "backup_on_same_disk"
     DISK_FULL = "disk_full"
+    DECLINED_CARDS = "declined_cards"
+    ACCOUNT_EMAILS = "account_emails"
+    STOCK_SHORT = "stock_short"
     API_KEY_CREATED = "api_key_created"
     OWNER_EMAIL_REMOVED = "owner_email_removed"
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 import kvstore
+from services.contracts.states import OrderState
 from services.orders.payments import old_refunds
 from services.orders.records.damage import report_damage
+from services.orders.records.orders import EVENTS, decode_event, order_key
 from services.orders.records.products import STOCK, adjustments_of, on_hand_key, reserved_key, sku_in, total_key
 from services.shared.store.migrations import Conversion, Migration, Migrations
 from services.shared.store.owners import Service
-from services.shared.store.records import read_ranges
+from services.shared.store.records import encode, read_ranges
 
 
 def _is_of_collected_links(record: kvstore.Record) -> bool:
@@ -51,16 +55,33 @@ async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion
     )
 
 
+def _is_attended(record: kvstore.Record) -> bool:
+    return b'"type":"order.attended"' in record.value
+
+
+async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Until 2.0.0, a release left the same event as marking an order as attended. Assume that each open order with this
+    event was released, which at worst holds it once too often. Its other fields stay as they are, in any format."""
+    stored = await store.get(order_key(decode_event(record.value).order_id))
+    assert stored is not None  # orders are never deleted
+    order = msgspec.json.decode(stored.value, type=dict[str, Any])
+    if order.get("was_released") or order.get("state") not in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED):
+        return Conversion([])
+    put = kvstore.Put(stored.key, encode(order | {"was_released": True}))
+    return Conversion([put], [kvstore.unchanged(stored.key, stored.mod_revision)])
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
-        1, "chargebacks become disputes (now part of 6)", b"orders/refund/", lambda _: False, old_refunds.to_grant
+        1, "chargebacks become disputes (now part of 7)", b"orders/refund/", lambda _: False, old_refunds.to_grant
     ),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
     Migration(2, "delete collected links and their jobs", b"orders/mail", _is_of_collected_links, _delete),
     Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_of_collected_links, _delete),
     Migration(4, "the stock counts all units in place of the allocated ones", STOCK, _is_old_stock, _to_total),
-    Migration(5, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
-    Migration(6, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
+    Migration(5, "open orders remember their release", EVENTS, _is_attended, _mark_released),
+    Migration(6, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
+    Migration(7, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
     report=report_damage,
 )

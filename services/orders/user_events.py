@@ -8,6 +8,7 @@
 | `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
+| `email.surge` | an alert for the owner |
 
 Rules
 1. An event is accepted only with a valid signature, and is applied by one transaction.
@@ -68,6 +69,7 @@ Data = (
     | events.AccountErased
     | events.GuestErased
     | events.ContactErased
+    | events.EmailSurge
 )
 _DATA: Final[dict[str, type[Data]]] = {
     events.SESSION_ENDED: events.SessionEnded,
@@ -78,6 +80,7 @@ _DATA: Final[dict[str, type[Data]]] = {
     events.ACCOUNT_ERASED: events.AccountErased,
     events.GUEST_ERASED: events.GuestErased,
     events.CONTACT_ERASED: events.ContactErased,
+    events.EMAIL_SURGE: events.EmailSurge,
 }
 
 
@@ -116,6 +119,8 @@ class UserEventEndpoints:
                 await follow_account(self._store, txn, data)
             if isinstance(data, events.RoleChanged) and not _has(position, event.id):
                 await self._follow_role(txn, data)
+            if isinstance(data, events.EmailSurge) and not _has(position, event.id):
+                write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), from_reserve(Service.ORDERS)])
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):

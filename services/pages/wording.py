@@ -130,6 +130,9 @@ ATTENTION: Final = {
     "payment_inquiry": N_("The customer's bank asks about the payment. Answer it at the provider before you ship."),
     "customer_blocked": N_("The customer's account or email is blocked. Cancel the order, or release it."),
     "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
+    "changed_after_release": N_(
+        "The address or the payment has changed since the order was released. Check it again before you ship."
+    ),
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
     "dispute_won": N_("You have won the dispute, and have the money again. Paused refunds are paid out now."),
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, so that a credit note corrects their tax."),
@@ -162,6 +165,17 @@ ALERTS: Final = {
         "The backups are on the shop's own disk. Set BACKUP_DIRECTORY to another disk, and check that it is mounted."
     ),
     "disk_full": N_("The disk of the shop or of its backups is nearly full. Free some space."),
+    "declined_cards": N_(
+        "Unusually many cards were declined within an hour. Somebody may be testing stolen cards: check the payments"
+        " at your provider."
+    ),
+    "account_emails": N_(
+        "Unusually many emails about accounts were sent within an hour. Somebody may be using the shop to send spam:"
+        " check the newest accounts."
+    ),
+    "stock_short": N_(
+        "A stock count found fewer units than open orders need. Restock these products, or cancel orders."
+    ),
     "api_key_created": N_("An admin has created an API key. If you did not expect this, check the list of keys."),
     "owner_email_removed": N_(
         "The address for emails to the owner was removed, because the person who saved it may no longer be an admin."

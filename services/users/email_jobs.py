@@ -20,7 +20,10 @@ that harmless:
   (`EMAIL_NOTICE`), because the change that they report has happened already. Notices about the second factor are never
   dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Password resets are
   counted for each exact address. An attacker could register `ada+1@…`, `ada+2@…` and so on, so the worker applies one
-  shared limit to all such unverified addresses.
+  shared limit to all such unverified addresses. That includes the dotted spellings of a Gmail address.
+
+An attacker can still write to many mailboxes. A limit for the whole shop would let them block all password resets, so
+the owner gets an alert instead (`SURGE_EMAILS`).
 """
 
 from __future__ import annotations
@@ -34,7 +37,8 @@ import structlog
 
 import kvstore
 from kvstore import Job, JobRun
-from services.contracts.email_addresses import email_or_none
+from services.contracts import events
+from services.contracts.email_addresses import email_or_none, mailbox_of, normalise_email
 from services.contracts.shop import KnownShop, ask_for_shop
 from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
@@ -44,6 +48,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.work import jobs
 from services.users.records import (
+    EVENTS,
     EmailChange,
     EmailedToken,
     User,
@@ -80,6 +85,9 @@ TOKEN_TTL_S: Final = 1800  # long enough to find the email, and no longer
 # dead-lettered, and staff may need a long weekend to retry it.
 OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
 TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
+# Emails in an hour that a stranger could have caused. One IP address can cause some 45 (`EMAIL_FROM_ADDRESS`).
+SURGE_EMAILS: Final = 50
+_HOUR_S: Final = 3600
 
 log = structlog.get_logger("services.users")
 
@@ -186,7 +194,8 @@ class EmailJobs:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
             log.error("the account's email is not valid, so no email is sent", kind=purpose, user=user_id)
             return None
-        is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
+        is_alias = mailbox_of(address) != normalise_email(address)
+        is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
         if is_limited and not await self._has_room(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
         values = (await self._known.recent()).in_emails(self._templates.shop_url)
@@ -195,7 +204,17 @@ class EmailJobs:
             if not token:
                 return None
             values["link"] = f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"
+        if job.attempt == 0 and (token or not user.is_email_verified):
+            await self._count_for_surge()
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
+
+    async def _count_for_surge(self) -> None:
+        """Count an email in the version of the hour's key, and publish `email.surge` if it is number `SURGE_EMAILS`."""
+        key = b"users/emails-sent/%d" % (self._clock_ms() // 1000 // _HOUR_S)
+        count = kvstore.Put(key, b"", lease=kvstore.lease_for(_HOUR_S))
+        is_surge = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.EQUAL, SURGE_EMAILS - 1)
+        surge = EVENTS.append((events.EMAIL_SURGE, events.ALL_ACCOUNTS, {"count": SURGE_EMAILS}))
+        await self._store.txn([is_surge], [count, surge], [count])
 
     async def _new_token(self, purpose: str, user: User, to: str, secured: int) -> str:
         """Generate a new token, and store its hash. Returns an empty text if the account was erased, or all access

@@ -45,6 +45,7 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
             events.ROLE_CHANGED,
             events.ACCOUNT_BLOCKED,
             events.ACCOUNT_UNBLOCKED,
+            events.EMAIL_SURGE,
             *ERASURES,
         ),
         is_outdated=_is_outdated,

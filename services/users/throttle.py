@@ -183,10 +183,11 @@ async def reset_name(store: kvstore.Client, email: str) -> str:
 
 async def mailbox_name(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym under which emails to an address are counted. All `ada+…@` share one limit, and `ada@` has
-    its own. Otherwise an attacker could invent such addresses to use up the limit of `ada@`."""
+    its own. Otherwise an attacker could invent such addresses to use up the limit of `ada@`. Dots that the provider
+    ignores make no difference."""
     name = index_name(email)
     mailbox = mailbox_of(name)
-    return await account_name(store, mailbox if mailbox == name else f"+ {mailbox}")
+    return await account_name(store, f"+ {mailbox}" if "+" in name else mailbox)
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:

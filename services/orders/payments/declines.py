@@ -10,6 +10,9 @@ while. A guest counts as a customer, by the IP address (`order/contacts.py`).
 - The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
   page ends without a payment. The provider limits the attempts on one page.
 
+An attacker with many IP addresses stays below these limits. A limit for the whole shop would let them stop all card
+sales, so the owner gets an alert instead, when the shop has as many declines in an hour as one IP address may have.
+
 Each process counts in its memory. It watches the store's list of all declines (`records/declined_cards.py`), but knows
 only the open cards that it has taken itself. It learns their results from waiting requests, or reads them before it
 refuses a card. So a card that pays costs the other processes nothing. Cards that reach several processes before the
@@ -20,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
@@ -28,8 +31,9 @@ import structlog
 from aiohttp import web
 
 import kvstore
+from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import readable
-from services.orders.records.declined_cards import COUNTED_MS, DECLINED, OPEN, declined_since, sender_of
+from services.orders.records.declined_cards import COUNTED_MS, DECLINED, OPEN, declined_ms, declined_since, sender_of
 from services.orders.records.orders import Payment, decode_payment
 from services.orders.rules.draft import WITHDRAWN
 from services.shared.http.limits import Limit
@@ -143,6 +147,7 @@ class CardLimit:
     def __init__(self, store: kvstore.Client, of_customer: int) -> None:
         self._store = store
         self._declines = Declines(of_customer) if of_customer else None
+        self._alert_at = of_customer * _CUSTOMERS_AT_AN_ADDRESS
         self._watching: asyncio.Task[None] | None = None
         self._has_begun = asyncio.Event()  # the watch is established, or has failed
 
@@ -207,10 +212,14 @@ class CardLimit:
                 if len(keys) == _RECALLED_MAX:
                     break
             declines.recall(keys, revision)
+            newest_ms = deque(map(declined_ms, reversed(keys)), maxlen=self._alert_at)
             async with self._store.watch(prefix=DECLINED, from_revision=revision + 1, deletes=False) as changes:
                 self._has_begun.set()
                 async for change in changes:
                     declines.declined(change.key, change.revision)
+                    newest_ms.append(declined_ms(change.key))
+                    if len(newest_ms) == self._alert_at and now_ms() - newest_ms[0] < COUNTED_MS:
+                        await raise_alert(self._store, Alarm.DECLINED_CARDS)
         except kvstore.KvError as error:
             log.warning("the watch of declined cards has ended", code=error.code)
 

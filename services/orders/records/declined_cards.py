@@ -29,6 +29,11 @@ def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
     return old, kvstore.Put(DECLINED + b"%016d/%d/%d/%d/%d" % names, b"")
 
 
+def declined_ms(key: bytes) -> int:
+    """Return the time of an entry."""
+    return int(key.removeprefix(DECLINED).partition(b"/")[0])
+
+
 def sender_of(key: bytes) -> tuple[int, int]:
     """Return the customer and the number of the IP address of an entry."""
     *_, user_id, network = key.split(b"/")

@@ -168,6 +168,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
+    - `was_released`: staff have released a hold, so a new address or another payment holds the order again.
     - `withdrawn_links`: the links of a guest that have a lower number are revoked (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `edition`: how often staff have issued its invoice again.
@@ -235,6 +236,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     coupon_max: int = 0
     is_written_off: bool = False
     is_cancelled_by_shop: bool = False
+    was_released: bool = False
     withdrawn_links: int = 0
     is_invoiced: bool = False
     documents: int = 0

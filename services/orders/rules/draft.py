@@ -303,6 +303,8 @@ class Draft:
         if isinstance(part, Payment):
             if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in OPEN:
                 self._list_if_declined(part)
+            if before is None and part.attempt > 1:
+                self._void_release()
             self._follow(part)
         elif isinstance(part, Grant):
             self.set(outstanding=sum(one.outstanding for one in self.grants.values()))
@@ -369,6 +371,11 @@ class Draft:
         again."""
         self.want_attention(reason.value)
 
+    def _void_release(self) -> None:
+        """Hold a released order again, because staff have approved only the address and the payment that they saw."""
+        if self.order.was_released:
+            self.hold(HoldReason.CHANGED_AFTER_RELEASE)
+
     def mark_attended(self, *codes: str) -> None:
         """Clear the attention codes that staff have dealt with."""
         left = [code for code in self.order.attention_codes if code not in codes]
@@ -382,6 +389,7 @@ class Draft:
         self._writes[key] = kvstore.Put(key, ship_to)
         self.has_address = True
         self.add_event("order.address_changed")
+        self._void_release()
 
     def change_buyer(self, buyer: bytes) -> None:
         """Set the address for the order's invoices, if none was written yet. `buyer` is a `Buyer` as it is stored."""

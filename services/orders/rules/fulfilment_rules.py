@@ -117,6 +117,7 @@ def release(draft: Draft) -> None:
     if not draft.order.holds:
         raise Problem("order_state", "The order is not on hold")
     draft.mark_attended(*draft.order.holds)
+    draft.set(was_released=True)
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:

@@ -286,6 +286,15 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",
         "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
     ),
+    "distributed-abuse": (
+        "services/orders/payments/test_declines.py::test_declines_from_many_addresses_raise_an_alert",
+        "services/users/test_mails.py::test_many_emails_to_different_mailboxes_raise_an_alert",
+        "services/users/test_mails.py::test_dotted_spellings_of_a_gmail_address_are_one_mailbox",
+    ),
+    "changed-after-release": (
+        "services/orders/fulfilment/test_holds.py::test_a_new_address_holds_a_released_order_again",
+        "services/orders/fulfilment/test_holds.py::test_another_card_holds_a_released_order_again",
+    ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "own-order": (
         "services/orders/staff/test_own_orders.py::test_staff_decide_nothing_on_the_money_of_their_own_order",

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from services.admin.audit.run import audit
 from services.contracts.email_addresses import email_or_none
+from services.orders.records.alerts import Alarm, recent_alerts
+from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE
 from tests.services.users.test_recovery import ask_reset, complete, emailed_token, no_jobs
@@ -60,6 +63,33 @@ async def test_accounts_with_other_tags_get_few_emails_and_leave_a_verified_one_
 
     shop.outbox.mails.clear()
     assert await emailed_token(shop, own)
+
+
+async def test_dotted_spellings_of_a_gmail_address_are_one_mailbox(shop: Shop) -> None:
+    shop.clock.stop()
+    statuses = []
+    for email in ("adalove@gmail.com", *(f"{'adalove'[:at]}.{'adalove'[at:]}@googlemail.com" for at in range(1, 6))):
+        body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
+        assert (await shop.users.post("/v1/users", json=body)).status == 201
+        headers = (await shop.sign_in(email)).at_users
+        statuses.append((await shop.users.post("/v1/email-verifications", headers=headers)).status)
+        assert (await ask_reset(shop, email)).status == 202
+        assert await no_jobs(shop.store)
+    assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429] * 2
+    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == 1 + EMAIL_ACCOUNT.free + 1
+
+
+async def test_many_emails_to_different_mailboxes_raise_an_alert(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(email_jobs, "SURGE_EMAILS", 3)
+    shop.clock.stop()
+    for number in range(3):
+        assert await recent_alerts(shop.store) == {}
+        headers = (await shop.register()).at_users | {"X-Forwarded-For": f"203.0.113.{number}"}
+        assert (await shop.users.post("/v1/email-verifications", headers=headers)).status == 202
+        await shop.outbox.next("email-verification")
+        await shop.told_orders()
+    assert list(await recent_alerts(shop.store)) == [Alarm.ACCOUNT_EMAILS]
+    assert (await audit(shop.store)).violations == []
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,9 @@ import pytest
 import kvstore
 from services.admin.audit.run import audit
 from services.orders.fulfilment import blocked_customers
+from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments import lost_webhooks
+from services.orders.records.orders import order_key
 from services.shared.auth.tokens import Role, mailbox_hash
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -60,6 +62,38 @@ async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
     assert order["id"] not in await to_pack(paid)
     assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
     await problem(await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
+
+
+@pytest.mark.parametrize("is_of_2_0_0", [False, True])
+async def test_a_new_address_holds_a_released_order_again(paid: PaidShop, is_of_2_0_0: bool) -> None:
+    order, store = await sold(paid, paid.buyer), paid.shop.store
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
+    assert await codes_of(paid, order) == []
+    await paid.did(paid.staff, f"{path}/hold")
+    for name in ("Eve", "Mallory"):
+        await paid.did(paid.staff, f"{path}/release")
+        assert await to_pack(paid) == [order["id"]]
+        if is_of_2_0_0:
+            stored = await store.get(order_key(order["id"]))
+            assert stored is not None
+            await store.put(stored.key, stored.value.replace(b',"was_released":true', b""))
+            await store.delete(ORDER_MIGRATIONS.position_key)
+            await ORDER_MIGRATIONS.run(store)
+        await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": name})
+        await is_held(paid, order, "changed_after_release")
+    assert (await audit(store, paid.books)).violations == []
+
+
+async def test_another_card_holds_a_released_order_again(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await paid.paid(order, "tok_declined")
+    await paid.payment_becomes(order, "failed")
+    for verb in ("hold", "release"):
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/{verb}")
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed")
+    await is_held(paid, order, "changed_after_release")
 
 
 async def test_only_a_release_by_somebody_else_ends_a_hold(paid: PaidShop) -> None:

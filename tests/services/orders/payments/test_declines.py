@@ -1,16 +1,22 @@
-"""The count of declined cards, without a store."""
+"""The count of declined cards, and the alert for the whole shop."""
 
 from __future__ import annotations
 
 import itertools
+from pathlib import Path
 
 from msgspec.structs import replace
 
+import kvstore
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
 from services.orders.payments.declines import Declines
+from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.declined_cards import record_decline
 from services.orders.records.orders import Payment
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
 
 SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
 FAILED, PAID = replace(SENT, state=PaymentState.FAILED), replace(SENT, state=PaymentState.CAPTURED, authorised=100)
@@ -79,3 +85,17 @@ def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> 
         for key in declines.open_payments(7, 0):
             declines.learn(key, FAILED, 40)
         assert declines.wait_s(7, 0) == 3 * 3600 + 360
+
+
+async def test_declines_from_many_addresses_raise_an_alert(store: kvstore.Client, tmp_path: Path) -> None:
+    async def has_alert() -> bool:
+        return Alarm.DECLINED_CARDS in await recent_alerts(store)
+
+    async with PaidShop(store, tmp_path, declined_cards=1) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10)
+        body = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_declined"}}
+        for number in range(5):
+            assert not await has_alert()
+            headers = (await paid.shop.customer()).once() | {"X-Forwarded-For": f"203.0.113.{number}"}
+            assert (await paid.shop.orders.post("/v1/orders?wait=10", json=body, headers=headers)).status == 201
+        await until(has_alert, PATIENCE_S, "the alert", poll_s=0.02)
