@@ -36,6 +36,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.search.search import ProductSearch
+from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
@@ -152,7 +153,7 @@ def create_app(
     api.add(SkuApi(catalogue), tag="Products")
     api.add(ProductApi(store, catalogue, images), tag="Products")
     api.add(CategoryApi(catalogue.categories), tag="Products")
-    api.add(StockApi(catalogue), tag="Stock")
+    api.add(StockApi(catalogue, StockCounts(store)), tag="Stock")
     api.add(TransferApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(pricing, settings.limits)), tag="Carts")

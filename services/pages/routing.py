@@ -54,6 +54,7 @@ from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
 from services.pages.waiting_room import WAITED, MustWait, WaitingRoom
+from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
 from services.shared.http.in_flight import read_body
@@ -213,6 +214,8 @@ class Router:
     def _check_request(self, request: web.Request, methods: tuple[str, ...]) -> None:
         if request.method not in methods:
             raise Refusal("method_not_allowed", 405)
+        if request.method == "POST":
+            reject_conditions(request)
         if self._check is not None:
             self._check(request)
 

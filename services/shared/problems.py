@@ -35,6 +35,7 @@ PROBLEMS: dict[str, Kind] = {
     "method_not_allowed": Kind(405, "This resource does not support the method"),
     "precondition_failed": Kind(412, "The record has changed since you read it"),
     "precondition_required": Kind(428, "An If-Match header is required"),
+    "precondition_unsupported": Kind(400, "This endpoint cannot check the condition"),
     "rate_limited": Kind(429, "You sent too many requests", retryable=True),
     "too_many_streams": Kind(429, "You have too many open streams", retryable=True),
     # authentication and roles
@@ -87,6 +88,7 @@ PROBLEMS: dict[str, Kind] = {
     "too_many_pieces": Kind(422, "The quantity is above the limit for one order"),
     "unpaid_limit": Kind(409, "Your unpaid orders have reached the limit of a product"),
     "unpaid_budget": Kind(409, "The shop cannot reserve so much without payment now"),
+    "stock_changed": Kind(409, "The stock has changed since it was counted"),
     "stock_too_large": Kind(422, "The stock would be too large"),
     "mixed_currencies": Kind(422, "All products of an order must have the same currency"),
     "total_too_large": Kind(422, "The total is too large"),

@@ -253,6 +253,7 @@ class PaymentEndpoints:
         {200: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "unusable_value"),
     )
     async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Response:

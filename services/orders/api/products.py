@@ -44,7 +44,7 @@ from services.orders.catalogue.inputs import (
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
-from services.orders.records.products import Category, Price, Product, TaxClass, item_of, on_hand_key
+from services.orders.records.products import Category, Price, Product, TaxClass, available_in, item_of, on_hand_key
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
 from services.shared.api.etags import check_match, etag, tagged_response
 from services.shared.api.paging import Page
@@ -198,7 +198,7 @@ class ProductApi:
         keys = (on_hand_key(one.sku) for one in shown)
         tree, levels = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
         variants = tuple(
-            body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
+            body_of(VariantBody, one, available=available_in(level) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)
         )
         images = tuple(body_of(PictureBody, one) for one in product.pictures)

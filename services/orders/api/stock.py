@@ -7,11 +7,13 @@ from urllib.parse import unquote
 
 from aiohttp import web
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody, Sku
 from services.orders.api.products import is_from_staff
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, no_product
-from services.shared.api.endpoints import Access, Call, Query, get, post
+from services.orders.catalogue.stock_counts import UNITS_MAX, CountInput, CountsBody, StockCounts
+from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import tagged_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.auth.tokens import Scope
@@ -21,15 +23,21 @@ from services.shared.problems import field_problem
 from services.shared.store.idempotency import Response
 from services.shared.store.records import encode
 
-DELTA_MAX: Final = 1_000_000_000
 SKUS_MAX: Final = 100  # the largest page of products
 
 
 class AdjustmentInput(RequestBody, frozen=True):
     """A change of the stock on hand: a positive `delta` adds units, a negative one removes them."""
 
-    delta: Annotated[int, Meta(ge=-DELTA_MAX, le=DELTA_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
+    delta: Annotated[int, Meta(ge=-UNITS_MAX, le=UNITS_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
     reason: Annotated[Text, Meta(examples=["delivery"])]
+
+
+class CountsInput(RequestBody, frozen=True):
+    """The units that a warehouse has counted, with each SKU once."""
+
+    counts: Annotated[list[CountInput], Meta(min_length=1, max_length=SKUS_MAX)]
+    reason: Text = "stock count"
 
 
 class StockQuery(Query, frozen=True):
@@ -47,7 +55,7 @@ class StockQuery(Query, frozen=True):
 class StockBody(Struct, frozen=True, omit_defaults=True):
     """The stock of a variant, for staff. `on_hand`: units that can be sold. `reserved`: units of orders that are not
     paid yet. `allocated`: units of paid orders that are not shipped yet. If `is_counted` is false, new orders leave
-    these numbers alone."""
+    these numbers alone. `on_hand` is negative if a stock count found fewer units than orders hold."""
 
     sku: str
     on_hand: int
@@ -57,8 +65,9 @@ class StockBody(Struct, frozen=True, omit_defaults=True):
 
 
 class StockApi:
-    def __init__(self, catalogue: Catalogue) -> None:
+    def __init__(self, catalogue: Catalogue, counts: StockCounts) -> None:
         self._catalogue = catalogue
+        self._counts = counts
 
     @post(
         "/v1/products/{sku}/stock",
@@ -66,14 +75,39 @@ class StockApi:
         access=Access.STAFF,
         scope=Scope.WRITE_STOCK,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("insufficient_stock", "stock_too_large"),
     )
     async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Response:
-        """Adjust the stock of a variant"""
+        """Adjust the stock of a variant
+
+        If you computed `delta` from the stock that you read, send its ETag as `If-Match`.
+        """
         if body.delta == 0:
             raise field_problem("/delta", "invalid_value", "An adjustment by 0 changes nothing")
         sku = await self._catalogue.canonical_sku(sku)
         return await self._catalogue.adjust(call.command, sku, body.delta, body.reason, call.caller.user_id)
+
+    @post(
+        "/v1/stock/counts",
+        {200: CountsBody},
+        access=Access.STAFF,
+        scope=Scope.WRITE_STOCK,
+        idempotent=True,
+        problems=("unknown_product", "stock_changed"),
+    )
+    async def count_stock(self, call: Call, body: CountsInput) -> Response:
+        """Report how many units are on the shelf
+
+        The shop subtracts the units of orders that are not shipped yet, and sells the rest. It applies all counts or
+        none, and records each difference as an adjustment.
+        """
+        skus = await self._catalogue.canonical_skus([count.sku for count in body.counts])
+        for at, sku in enumerate(skus):
+            if sku in skus[:at]:
+                raise field_problem(f"/counts/{at}/sku", "duplicate", f"{sku} is named twice: add up its counts")
+        counts = [replace(count, sku=sku) for count, sku in zip(body.counts, skus, strict=True)]
+        return await self._counts.apply(call.command, counts, body.reason, call.caller.user_id)
 
     @get("/v1/products/{sku}/stock", {200: (StockBody, AvailabilityBody), 304: None}, scope=Scope.WRITE_STOCK)
     async def read_stock(self, call: Call, sku: Sku) -> web.Response:

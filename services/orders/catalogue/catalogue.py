@@ -5,8 +5,8 @@
 The cache may be stale, and that does no harm. The transaction that uses a cached record compares its revision. If the
 record has changed, the transaction fails, and the caller reads the item again.
 
-Stock is never cached and never compared. It changes only by `Add`, so two customers who buy the same product do not
-conflict.
+Stock is never cached, and a sale never compares it. It changes only by `Add`, so two customers who buy the same product
+do not conflict.
 
 A change of prices or stock commits only if the staff session is still valid, and the same transaction writes it into
 the audit log.
@@ -50,6 +50,7 @@ from services.orders.records.products import (
     total_key,
 )
 from services.orders.records.stock import read_in_flight
+from services.shared.api.etags import etag
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest
@@ -60,6 +61,9 @@ from services.shared.store.records import StaleReads, body_of, encode, read_rang
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
 _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
+# The records from which a `StockLevel` is read. Its `version` begins with their revisions.
+_PUBLIC_KEYS: Final = (item_key, on_hand_key)
+_STAFF_KEYS: Final = (*_PUBLIC_KEYS, reserved_key, total_key)
 
 
 class StoredItem(Struct, frozen=True):
@@ -84,7 +88,7 @@ class StockLevel(Struct, frozen=True):
     @property
     def available(self) -> int | None:
         """How many units can be sold, or None if the stock is not counted."""
-        return self.on_hand if self.item.is_counted else None
+        return max(0, self.on_hand) if self.item.is_counted else None
 
 
 class Catalogue:
@@ -280,7 +284,7 @@ class Catalogue:
         It takes at most 250 SKUs, and one read of the store. For staff, it also reads the orders in flight."""
         if not skus:
             return {}
-        kinds = (item_key, on_hand_key, reserved_key, total_key) if for_staff else (item_key, on_hand_key)
+        kinds = _STAFF_KEYS if for_staff else _PUBLIC_KEYS
         found = await self._store.txn(success=[kvstore.Range(key_of(sku)) for sku in skus for key_of in kinds])
         in_flight = await read_in_flight(self._store, found.revision) if for_staff else NOTHING
         records, levels = list(map(record_of, found.ranges)), {}
@@ -299,7 +303,7 @@ class Catalogue:
 
     async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Response:
         """Add `delta` to the stock on hand, and write down why. Raises `Problem`: `not_found`, `insufficient_stock`,
-        `stock_too_large`."""
+        `stock_too_large`, `precondition_failed`."""
 
         def refused(refusal: kvstore.Refused) -> Problem:
             if refusal.code != "out_of_range":
@@ -310,11 +314,16 @@ class Catalogue:
             record = await self._store.get(item_key(sku))
             if record is None:
                 raise no_product(sku)
+            unchanged: list[kvstore.Compare] = []
+            if command.check_match is not None:
+                version = (await self.stocks([sku], for_staff=True))[sku].version
+                command.check_match((etag(*version), etag(*version[: len(_PUBLIC_KEYS)])))
+                unchanged += (kvstore.unchanged(key(sku), at) for key, at in zip(_STAFF_KEYS, version, strict=False))
             adjustment = Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms())
             target = events.product(decode_item(record.value).product_id)
             return Attempt(
                 Response(201, encode(body_of(AdjustmentBody, adjustment))),
-                compare=[kvstore.absent(adjustment_key(sku, adjustment.id))],
+                compare=[kvstore.absent(adjustment_key(sku, adjustment.id)), *unchanged],
                 success=adjustment_operations(adjustment),
                 refused=refused,
                 change=Change(target=target, after={"sku": sku, "adjustment": adjustment.id, "delta": delta}),

@@ -161,14 +161,17 @@ def file_operations(image: ResizedImage) -> list[kvstore.Operation]:
     return [kvstore.Put(image_file_key(image.hash, size), file) for size, file in image.files.items()]
 
 
-def adjustment_operations(*adjustments: Adjustment) -> list[kvstore.Operation]:
+def adjustment_operations(*adjustments: Adjustment, may_be_short: bool = False) -> list[kvstore.Operation]:
     """Return the writes of one or more adjustments. The store refuses them with `out_of_range` if a stock on hand would
-    be below 0 or above `STOCK_MAX`."""
+    rise above `STOCK_MAX`, or fall below 0 without `may_be_short`."""
     sums: dict[str, int] = {}  # a transaction may write a key only once
     for one in adjustments:
         sums[one.sku] = sums.get(one.sku, 0) + one.delta
     return [
-        *(kvstore.Add(on_hand_key(sku), delta, min=0, max=STOCK_MAX) for sku, delta in sums.items()),
+        *(
+            kvstore.Add(on_hand_key(sku), delta, min=None if may_be_short or delta >= 0 else 0, max=STOCK_MAX)
+            for sku, delta in sums.items()
+        ),
         *(kvstore.Add(total_key(sku), delta) for sku, delta in sums.items()),
         EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments)),
         *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments),

@@ -25,7 +25,7 @@ from services.orders.checkout.carts import Cart, CartLine
 from services.orders.prices.calculation import Priced
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
-from services.orders.records.products import Item, decode_item, item_key, on_hand_key
+from services.orders.records.products import Item, available_in, decode_item, item_key, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of
@@ -75,7 +75,7 @@ class Quotes:
         for record, number in zip(found[::2], found[1::2], strict=True):
             if record is not None:
                 item = decode_item(record.value)
-                offers[item.sku] = _Offer(item, (int(number.value) if number else 0) if item.is_counted else None)
+                offers[item.sku] = _Offer(item, available_in(number) if item.is_counted else None)
         return offers
 
     async def _quote(

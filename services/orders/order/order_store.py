@@ -43,6 +43,7 @@ from services.orders.records.unpaid_counts import over_budget
 from services.orders.rules import staff_rights
 from services.orders.rules.bodies import order_body, part_body, visible
 from services.orders.rules.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
+from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
@@ -136,7 +137,7 @@ class OrderStore:
             found = await self.read_for(caller, order_id)
             tracing.join(found.order.trace)
             if command.check_match is not None:
-                command.check_match(found.revision, found.order.version)
+                command.check_match((etag(found.revision), found.order.version))
             draft = Draft(found, now_ms(), caller.user_id, await command.shop_key())
             changed = decide(draft, *arguments, **options)
             is_flagged = False

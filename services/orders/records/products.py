@@ -11,6 +11,7 @@
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
 | `picture/{hash}/of/{id}` | nothing: the products that show this image |
 | `units/{sku}/on_hand`, `…/reserved`, `…/total` | integers: the counters of the stock. See `stock.py` |
+| `units/{sku}/shrinkage` | an integer: the units that stock counts have removed. Each of their corrections writes it |
 | `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a change of `on_hand` that staff made; the newest comes first |
 
 In a key, a SKU has `%2F` for a slash and `%25` for a percent sign. Products and items are never deleted.
@@ -26,6 +27,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Meta, Struct
 
+import kvstore
 from services.contracts.catalogue.products import (
     ITEM_NAME_CHARS_MAX,
     PRICE_MAX,
@@ -247,6 +249,15 @@ def image_users_of(image_hash: str) -> bytes:
 
 def image_user_key(image_hash: str, product_id: int) -> bytes:
     return b"%b%016d" % (image_users_of(image_hash), product_id)
+
+
+def available_in(on_hand: kvstore.Record | None) -> int:
+    """Return the units that can be sold. The counter is negative if a stock count found fewer than orders hold."""
+    return max(0, int(on_hand.value)) if on_hand else 0
+
+
+def shrinkage_key(sku: str) -> bytes:
+    return UNITS + _in_key(sku) + b"/shrinkage"
 
 
 def on_hand_key(sku: str) -> bytes:

@@ -10,6 +10,8 @@ An order is *in flight* from its placement with an immediate payment until the n
 (`Order.is_in_flight`). Its units are listed in its entry of the index by state, and not counted in `reserved`. So a
 sale changes one counter for each line.
 
+`total` is what should be on the shelf. Only a stock count can make `on_hand` negative (`catalogue/stock_counts.py`).
+
 Example: a shop has 10 mugs, and a customer orders 2 with a card.
 
 | | `on_hand` | `reserved` | `total` | in flight | staff see |
@@ -55,14 +57,14 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
 
 def stock_writes(changes: Mapping[str, Sequence[int]], landed: Mapping[str, int]) -> list[kvstore.Add]:
     """Return the writes that change the figures on hand, reserved and allocated by these amounts, by SKU. `landed` are
-    the units that are no longer in flight. The store refuses the writes if a counter would fall below 0."""
+    the units that are no longer in flight. The store refuses to take units that are not on hand or not reserved."""
     writes = []
     for sku in {**changes, **landed}:
         on_hand, reserved, allocated = changes.get(sku, (0, 0, 0))
         if on_hand:
-            writes.append(kvstore.Add(on_hand_key(sku), on_hand, min=0))
+            writes.append(kvstore.Add(on_hand_key(sku), on_hand, min=0 if on_hand < 0 else None))
         if counted := reserved + landed.get(sku, 0):
             writes.append(kvstore.Add(reserved_key(sku), counted, min=0))
         if total := on_hand + reserved + allocated:
-            writes.append(kvstore.Add(total_key(sku), total, min=0))
+            writes.append(kvstore.Add(total_key(sku), total))
     return writes

@@ -182,12 +182,12 @@ async def release(visit: Visit) -> None:
 
 
 async def block_email(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/block-email"))
+    await visit.command(order_path(visit, "/block-email"), for_any_version=True)
     visit.say(N_("Orders with this email are put on hold."))
 
 
 async def unblock_email(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/unblock-email"))
+    await visit.command(order_path(visit, "/unblock-email"), for_any_version=True)
     visit.say(N_("The email is unblocked. Orders that are on hold stay so."))
 
 
@@ -275,7 +275,7 @@ async def attend(visit: Visit) -> None:
 
 
 async def add_note(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")})
+    await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")}, for_any_version=True)
     visit.say(N_("The note is saved."))
 
 

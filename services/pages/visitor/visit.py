@@ -355,11 +355,12 @@ class Visit:
         """Return the idempotency key for a new form. If a browser sends the form twice, it takes effect once."""
         return secrets.token_urlsafe(16)
 
-    async def command(self, path: str, body: Any = None) -> Reply:
+    async def command(self, path: str, body: Any = None, *, for_any_version: bool = False) -> Reply:
         """Send an idempotent command to the order service, with the key of the form. If the form names the version of
-        the order that its page showed, the command counts only for that version. Raises `Refusal`."""
+        the order that its page showed, the command counts only for that version, unless it is
+        `for_any_version`. Raises `Refusal`."""
         headers = {"Idempotency-Key": self.header_value("key")}
-        if "seen" in self.form:
+        if "seen" in self.form and not for_any_version:
             headers["If-Match"] = self.header_value("seen")
         try:
             return await self.orders.send("POST", path, body, headers=headers)

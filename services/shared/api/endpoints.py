@@ -36,7 +36,7 @@ from aiohttp.hdrs import AUTHORIZATION
 from msgspec import Meta, Struct
 
 import kvstore
-from services.shared.api.etags import check_match, require_match
+from services.shared.api.etags import check_tags, is_conditional, reject_conditions, require_match
 from services.shared.api.uploads import Upload, UploadReader
 from services.shared.auth.tokens import API_KEY_START, GUEST_TOKEN_START, Caller, Role, Scope, Tokens
 from services.shared.http.admission import Overloaded, Stage
@@ -71,7 +71,7 @@ class Access(StrEnum):
 
 
 class Condition(StrEnum):
-    """Whether a write checks `If-Match`: never, if the client sends it, or always (428 without it)."""
+    """Whether a write checks `If-Match`: never (400 with it), if the client sends it, or always (428 without it)."""
 
     NONE = "none"
     OFFERED = "offered"
@@ -129,6 +129,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
         assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
         assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins grant access"
+        assert not self.creates or self.condition is not Condition.NONE, f"{path} has to check `If-Match: *`"
         assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
         assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
 
@@ -162,6 +163,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
             codes |= _WITH_UPLOAD
         if self.idempotent:
             codes |= _IDEMPOTENT
+        if self.method != "GET":
+            codes.add("precondition_unsupported")
         if self.condition is not Condition.NONE:
             codes |= {"malformed_request", "precondition_failed"}
         if self.condition is Condition.REQUIRED:
@@ -341,7 +344,7 @@ class Api:
         uploads = UploadReader(declared.upload) if declared.upload is not None else None
         all_problems = declared.all_problems
         allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
-        has_condition = declared.condition is not Condition.NONE
+        is_write, has_condition = declared.method != "GET", declared.condition is not Condition.NONE
         adds = allowance is not None and declared.method not in ("GET", "DELETE")
         target, admission = _target_of(declared.path), self._admission
         stage = admission.stage_of(declared) if admission is not None else Stage.PAGE
@@ -368,6 +371,8 @@ class Api:
                 raise Problem("forbidden", f"This is for {declared.access}")
             if declared.grants_access:
                 self._tokens.check_recent_sign_in(call.caller)
+            if is_write:
+                reject_conditions(request, checks_etags=has_condition)
             arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
             if read_query is not None:
                 arguments["query"] = read_query(request)
@@ -409,8 +414,8 @@ class Api:
                 user_id = 0 if anyone else call.caller.user_id
                 scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
                 call._command = commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
-                if has_condition:
-                    call._command.check_match = partial(check_match, request)
+                if has_condition and is_conditional(request):
+                    call._command.check_match = partial(check_tags, request)
             result = await handler(call, **arguments)
             if not isinstance(result, Response):
                 return result

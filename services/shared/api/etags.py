@@ -3,12 +3,14 @@
 A response that is made from several records has all their revisions, such as "17-0-21". 0 stands for a missing record.
 
 A read with `If-None-Match` gives 304 if the client has the newest version. A write with `If-Match` checks the revision
-twice: here, and again in the transaction that writes. Otherwise, the record could change in between.
+twice: here, and again in the transaction that writes. Otherwise, the record could change in between. A write that
+cannot check a condition rejects it (`reject_conditions`), so no condition is ever ignored.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Final
 
 from aiohttp import hdrs, web
@@ -53,12 +55,30 @@ def require_match(request: web.Request) -> None:
         raise Problem("precondition_required", detail, is_kept=False)
 
 
-def check_match(request: web.Request, revision: int, also: str = "") -> None:
-    """Check the conditions of a write against the record's `revision`; 0 means that there is no record. `also` is a
-    second ETag of the record as it is now.
+def is_conditional(request: web.Request) -> bool:
+    """Return whether a write has a condition that an existing resource can fail, which `If-Match: *` is not."""
+    headers = request.headers
+    return hdrs.IF_NONE_MATCH in headers or any(one.strip() != "*" for one in headers.getall(hdrs.IF_MATCH, ()))
 
-    `If-Match: "7"` allows the write at revision 7, `If-Match: *` if the record exists, and `If-None-Match: *` if it
-    does not. The caller has to compare the same revision again in its transaction. Raises `Problem`:
+
+def reject_conditions(request: web.Request, *, checks_etags: bool = False) -> None:
+    """Raise `Problem` `precondition_unsupported` if a write has a condition that its handler does not check. No handler
+    checks a date."""
+    if hdrs.IF_UNMODIFIED_SINCE in request.headers or (not checks_etags and is_conditional(request)):
+        names = "If-Unmodified-Since" if checks_etags else "If-Match, If-None-Match or If-Unmodified-Since"
+        raise Problem("precondition_unsupported", f"Nothing has changed. Send the request without {names}")
+
+
+def check_match(request: web.Request, revision: int) -> None:
+    """Call `check_tags` for a single record. A `revision` of 0 means that there is no record."""
+    check_tags(request, [etag(revision)] if revision else [])
+
+
+def check_tags(request: web.Request, current: Collection[str]) -> None:
+    """Check the conditions of a write against the `current` ETags of its resource, which has none if it does not exist.
+
+    `If-Match: "7"` allows the write at revision 7, `If-Match: *` if the resource exists, and `If-None-Match: *` if it
+    does not. The caller has to compare the same revisions again in its transaction. Raises `Problem`:
     `precondition_failed`, or `malformed_request` for other headers."""
     # If the header is sent several times, its values are one list.
     if_match = ", ".join(request.headers.getall("If-Match", ())).strip() or None
@@ -68,9 +88,9 @@ def check_match(request: web.Request, revision: int, also: str = "") -> None:
     if if_none_match is None and if_match is not None and _IF_MATCH.match(if_match):
         # A weak tag never matches in a write (RFC 9110, 13.1.1).
         tags = [tag for weak, tag in _TAG.findall(if_match) if not weak]
-        holds = revision > 0 and (if_match == "*" or etag(revision) in tags or also in tags)
+        holds = any(if_match == "*" or tag in tags for tag in current)
     elif "If-Match" not in request.headers and if_none_match == "*":
-        holds = revision == 0
+        holds = not current
     else:
         detail = 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *'
         raise Problem("malformed_request", detail, is_kept=False)  # with a mended header, the same key must work

@@ -42,7 +42,8 @@ response, retry the request with the same key. The service executes it only once
 `Idempotent-Replayed: true`.
 
 **Changes.** When you read a record, the response has an `ETag`. Send it as `If-Match` when you change the record. If
-somebody else has changed it meanwhile, your request is refused with 412.
+somebody else has changed it meanwhile, your request is refused with 412. A write that does not list the header
+rejects it with 400, unless it is `*`.
 
 **Lists** come in pages. To get the next page, send `next_cursor` as `starting_after`.
 

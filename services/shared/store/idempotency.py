@@ -127,8 +127,8 @@ class IdempotentRequest:
     ) -> None:
         self.key = key
         self.staff = staff
-        self.check_match: Callable[[int, str], None] | None = None
-        """If the endpoint offers `If-Match`, this is `etags.check_match` for the request."""
+        self.check_match: Callable[[Sequence[str]], None] | None = None
+        """If the request has a condition, this is `etags.check_tags` for it, which `prepare` has to call."""
         self._audit = audit
         self._digest = digest
         self._path = path

@@ -55,3 +55,9 @@ async def test_the_form_of_the_largest_cart_is_accepted(pages: Pages) -> None:
     units = {f"pieces:{sku}": "1000000" for sku in SKUS}
     await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | units)
     assert (customer.status, customer.text(".count")) == (200, "2")
+
+
+async def test_a_form_with_a_condition_is_rejected(pages: Pages) -> None:
+    guest = await (await pages.guest()).put_into_cart("cup")
+    await guest.request("POST", guest.url, data=guest.fields("update"), headers={"If-Match": '"1"'})
+    assert guest.status == 400

@@ -23,10 +23,10 @@ from services.admin.audit.orders.order_indexes import state_index_key
 from services.admin.audit.view import RECORD_KEY, View
 from services.orders.records.products import STOCK, UNITS, decode_adjustment, item_key, on_hand_key, sku_in
 
-_COUNTERS: Final = ("on_hand", "reserved", "total")
+_COUNTERS: Final = ("on_hand", "reserved", "total", "shrinkage")
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
 STOCK_KEY: Final = declare(
-    "stock_key", "The stock of a product has three counters and its adjustments, and no other records."
+    "stock_key", "The stock of a product has its counters and its adjustments, and no other records."
 )
 
 
@@ -83,7 +83,7 @@ class Promised:
 
 class ProductStock(Struct):
     """The stock of one product. The first numbers are those in the store, and `adjusted` is the sum of the adjustments.
-    The last five follow from the orders."""
+    The next five follow from the orders. `shrinkage` is the stored sum of what stock counts have removed."""
 
     sku: str
     has_record: bool = False
@@ -96,6 +96,7 @@ class ProductStock(Struct):
     shipped: int = 0
     restocked: int = 0
     in_flight: int = 0
+    shrinkage: int = 0
 
     def key(self, what: str) -> bytes:
         return on_hand_key(self.sku).removesuffix(b"on_hand") + what.encode()
@@ -128,11 +129,12 @@ def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
 
 @PRODUCT_CHECKS("stock_negative")
 def stock_negative(stock: ProductStock) -> Iterator[Difference]:
-    """No stock number is negative. So nobody can buy goods that do not exist."""
+    """No stock number is negative, except by units that a stock count found missing. So nobody can buy goods that do
+    not exist."""
     for what in _COUNTERS:
-        number = getattr(stock, what)
-        if number < 0:
-            yield Difference(stock.key(what), "at least 0", number)
+        number, least = getattr(stock, what), -stock.shrinkage if what in ("on_hand", "total") else 0
+        if number < least:
+            yield Difference(stock.key(what), f"at least {least}", number)
 
 
 @PRODUCT_CHECKS("stock_product")
@@ -157,7 +159,7 @@ async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
         if what in _COUNTERS:
             setattr(of(sku), what, view.number(record))
         else:
-            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved or total", what)
+            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved, total or shrinkage", what)
     async for record in view.scan(STOCK):
         sku, what = _parts(record.key.removeprefix(STOCK))
         if what.startswith("adjustment/"):

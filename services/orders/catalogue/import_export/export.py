@@ -21,7 +21,7 @@ from services.orders.catalogue.import_export.entries import escaped
 from services.orders.catalogue.import_export.sheet import defused
 from services.orders.catalogue.import_export.shopify import COLUMNS
 from services.orders.records.damage import readable
-from services.orders.records.products import PRODUCTS, Product, Variant, decode_product, on_hand_key
+from services.orders.records.products import PRODUCTS, Product, Variant, available_in, decode_product, on_hand_key
 from services.shared.store.records import revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
@@ -118,7 +118,7 @@ def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) ->
         "barcode": _Code(variant.barcode),
         "weight": variant.weight_g,
         "tracker": "shopify" if variant.is_counted else "",
-        "stock": int(on_hand.value) if on_hand is not None else 0,
+        "stock": available_in(on_hand),
         "stock_revision": revision_of(on_hand),
         "price": decimal_text(variant.price, currency),
         "former_price": decimal_text(variant.former_price, currency) if variant.former_price else "",

@@ -344,6 +344,7 @@ class Importer:
         levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
         held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
+        wanted = {sku: count for sku, count in wanted.items() if count or held[sku] >= 0}  # 0 does not end a shortage
         other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}
         prefixes = map(adjustments_of, other)
         newest = await read_ranges(

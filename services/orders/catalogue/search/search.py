@@ -47,6 +47,7 @@ from services.orders.records.products import (
     Item,
     Price,
     Product,
+    available_in,
     decode_product,
     item_of,
     on_hand_key,
@@ -138,7 +139,7 @@ class ProductSearch:
         for place, entry in examined:
             available = None
             if entry.counted_skus is not None:
-                available = sum(int(level.value) for level in islice(levels, len(entry.counted_skus)) if level)
+                available = sum(map(available_in, islice(levels, len(entry.counted_skus))))
             if query.in_stock in (None, available != 0):
                 if len(shown) == query.limit:
                     has_more = True

@@ -1,0 +1,105 @@
+"""Stock counts: a warehouse reports how many units are on the shelf, and the shop corrects its stock.
+
+The shelf also holds the units of orders that are not shipped yet, so a count is compared with the counter `total`
+(`records/stock.py`), and the difference becomes an adjustment. Example: 7 mugs are on hand, and 3 are sold. A count of
+9 is an adjustment of -1, which leaves 6 on hand.
+
+- The difference is applied by `Add`, so a sale, shipment, cancellation or return during the request neither conflicts
+  with it nor is overwritten. Only two counts of one SKU conflict, because both would apply the same difference.
+- If orders hold more units than were counted, `on_hand` becomes negative and the owner gets an alert. If it stopped at
+  0, cancelling such an order would put units on sale that do not exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+import kvstore
+from services.contracts.catalogue.products import Sku
+from services.orders.catalogue.writes import adjustment_operations
+from services.orders.records.alerts import Alarm, put_alert
+from services.orders.records.products import Adjustment, adjustment_key, item_key, on_hand_key, shrinkage_key, total_key
+from services.shared.http.bodies import RequestBody
+from services.shared.problems import field_problem
+from services.shared.store.audit_log import Change
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
+from services.shared.store.ids import Ids, now_ms
+from services.shared.store.records import encode, revision_of
+
+UNITS_MAX: Final = 1_000_000_000  # in one count or adjustment; more is a typing error
+_KEYS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
+
+
+class CountInput(RequestBody, frozen=True):
+    """`on_shelf` includes the units that are reserved or sold, until their shipment is recorded. `expected` is the sum
+    of `on_hand`, `reserved` and `allocated` from before the count. If it is given and has changed since, the request is
+    refused."""
+
+    sku: Sku
+    on_shelf: Annotated[int, Meta(ge=0, le=UNITS_MAX, examples=[10])]
+    expected: int | None = None
+
+
+class CountBody(Struct, frozen=True):
+    """The result of a count. `delta` is the correction, and `on_hand` what was left to sell after it. That is negative
+    if orders hold more units than are on the shelf."""
+
+    sku: str
+    delta: int
+    on_hand: int
+
+
+class CountsBody(Struct, frozen=True):
+    """The results, in the order of the request."""
+
+    counts: list[CountBody]
+
+
+class StockCounts:
+    """Applies stock counts. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._ids = Ids()
+
+    async def apply(
+        self, command: IdempotentRequest, counts: Sequence[CountInput], reason: str, user_id: int
+    ) -> Response:
+        """Apply all counts or none. Their SKUs must be distinct and canonical. Raises `Problem`: `unknown_product`,
+        `stock_changed`."""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            records = await self._store.get_many(key(count.sku) for count in counts for key in _KEYS)
+            results, adjustments = [], []
+            compare: list[kvstore.Compare] = []
+            for at, count in enumerate(counts):
+                sku, (item, *counters) = count.sku, records[at * len(_KEYS) : (at + 1) * len(_KEYS)]
+                if item is None:
+                    detail = f"There is no product {sku}: correct the SKU, or leave it out"
+                    raise field_problem(f"/counts/{at}/sku", "unknown_product", detail, problem="unknown_product")
+                on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
+                if count.expected not in (None, total):
+                    detail = f"The shop now expects {total} units of {sku} on the shelf: count them again"
+                    raise field_problem(f"/counts/{at}/expected", "stock_changed", detail, problem="stock_changed")
+                if delta := count.on_shelf - total:
+                    adjustments.append(Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms()))
+                    compare.append(kvstore.absent(adjustment_key(sku, adjustments[-1].id)))
+                    compare.append(kvstore.unchanged(shrinkage_key(sku), revision_of(counters[2])))
+                results.append(CountBody(sku, delta, on_hand + delta))
+            writes = adjustment_operations(*adjustments, may_be_short=True) if adjustments else []
+            writes += (kvstore.Add(shrinkage_key(one.sku), max(0, -one.delta)) for one in adjustments)
+            if any(one.on_hand < 0 for one in results):
+                writes.append(put_alert(Alarm.STOCK_SHORT))
+            else:  # if a sale takes the missing units meanwhile, the next attempt raises the alert
+                compare += (_has_on_hand(one.sku, -one.delta) for one in adjustments if one.delta < 0)
+            change = Change(target="stock", after={"deltas": {one.sku: one.delta for one in adjustments}})
+            return Attempt(Response(200, encode(CountsBody(results))), compare, writes, change=change)
+
+        return await command.run(self._store, prepare)
+
+
+def _has_on_hand(sku: str, units: int) -> kvstore.Compare:
+    return kvstore.Compare(on_hand_key(sku), kvstore.Target.NUMBER, kvstore.Relation.GREATER, units - 1)

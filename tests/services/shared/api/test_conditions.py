@@ -1,0 +1,72 @@
+"""Every write of every service enforces a condition or rejects it. The test finds new endpoints by itself."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import kvstore
+from services.shared.auth.tokens import Role
+from tests.services.orders.fulfilment.test_holds import sold
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
+
+# Values for the fields that a handler needs before it reaches the condition. They are sent even if they are optional.
+VALUES: dict[str, Any] = {**ADDRESS, "sku": "cup", "percent": 10, "tax_number": "12/345/67890"}
+
+
+def example(schema: dict[str, Any], document: dict[str, Any], name: str = "") -> Any:
+    """Return a small value that fits a schema."""
+    if "$ref" in schema:
+        return example(document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document, name)
+    if name in VALUES and VALUES[name] in schema.get("enum", VALUES.values()):
+        return VALUES[name]
+    if given := schema.get("examples") or schema.get("enum"):
+        return given[0]
+    if "type" not in schema:
+        return example(schema["anyOf"][0], document, name)
+    if schema["type"] == "object":
+        fields, sent = schema.get("properties", {}), {*schema.get("required", ()), *VALUES}
+        return {field: example(fields[field], document, field) for field in fields.keys() & sent}
+    if schema["type"] == "array":
+        return [example(schema["items"], document)] * schema.get("minItems", 0)
+    return {"string": "a", "integer": 1, "boolean": True}[schema["type"]]
+
+
+async def test_no_write_ignores_a_condition(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True) as paid:
+        shop, admin = paid.shop, await paid.shop.register(Role.ADMIN)
+        await shop.stock(admin, "cup", 10)
+        address = await shop.users.post("/v1/users/me/addresses", json=ADDRESS, headers=admin.once() | admin.at_users)
+        ids = {
+            "/v1/orders": (await sold(paid, paid.buyer))["id"],
+            "/v1/carts": (await paid.did(admin, "/v1/carts"))["id"],
+            "/v1/catalogue/products": await shop.product_id("cup"),
+            "/v1/users/me/addresses": (await address.json())["id"],
+        }
+        wrong, enforced = [], set()
+        for client, token in ((shop.orders, admin.headers), (shop.users, admin.at_users)):
+            document = await (await client.get("/openapi.json")).json()
+            for path, operations in document["paths"].items():
+                for method in operations.keys() - {"get"}:
+                    operation = operations[method]
+                    parameters = {one["name"]: one["schema"] for one in operation.get("parameters", ())}
+                    values = {name: example(parameters[name], document, name) for name in re.findall("{(.+?)}", path)}
+                    url = path.format(**values | {"id": ids.get(path.partition("/{id}")[0], values.get("id"))})
+                    body, expected = None, "precondition_unsupported"
+                    if "If-Match" in parameters:
+                        content = operation.get("requestBody", {}).get("content")
+                        body = content and example(content["application/json"]["schema"], document)
+                        expected = "precondition_failed"
+                        enforced.add(operation["operationId"])
+                    headers = admin.once() | token | {"If-Match": '"stale"'}
+                    text = await (await client.request(method, url, json=body, headers=headers)).text()
+                    if f'"code":"{expected}"' not in text:
+                        wrong.append(f"{method} {url}: {text}")
+        assert not wrong, "\n".join(wrong)
+        assert {"adjust_stock", "ship_order", "change_address"} <= enforced
+
+        for url, header in (("/v1/carts", "If-None-Match"), ("/v1/products/cup/stock", "If-Unmodified-Since")):
+            response = await shop.orders.post(url, headers=admin.once() | {header: "*"})
+            await problem(response, 400, "precondition_unsupported")
