@@ -1,4 +1,4 @@
-"""The purposes of refunds, and their tax. The auditor checks each order at the end."""
+"""The purposes of grants, and their tax. The auditor checks each order at the end."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from services.contracts.orders import CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode, Taxed, by_rate, whole_line
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.orders import OrderLine
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
+from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
 from services.orders.rules.draft import Draft
-from services.orders.rules.refund_parts import Refunded
+from services.orders.rules.refund_parts import Granted
 from services.shared.problems import Problem
 from tests.services.orders.rules.order_rules import SKUS, OrderRules
 from tests.support.length import length
@@ -41,7 +41,7 @@ def sold(
     rules = OrderRules()
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(payment_rules, "REFUNDS_MAX", 1000)
+            patch.setattr(refund_rules, "GRANTS_MAX", 1000)
             rules.place_quoted(lines, priced.quote)
             rules.pay(capture)
             rules.work_off()
@@ -63,8 +63,8 @@ def send_back(rules: OrderRules, sku: str, count: int = 1) -> None:
 
 
 def given_back(rules: OrderRules) -> tuple[Taxed, ...]:
-    refunds = rules.full_order().refunds.values()
-    return by_rate(part for one in refunds if one.state != "failed" for part in one.by_rate)
+    grants = rules.full_order().grants.values()
+    return by_rate(part for one in grants if one.is_valid for part in one.by_rate)
 
 
 items = st.builds(Item, st.integers(5, 5000), st.integers(1, 3), st.sampled_from([0, 5500, 7000, 19000, 27000]))
@@ -91,7 +91,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
             rules.deliver(number)
 
         def refund(*lines: RefundLine, shipping: int = 0) -> None:
-            rules.command(lambda draft: payment_rules.refund(draft, None, "", lines, shipping))
+            rules.command(lambda draft: refund_rules.refund(draft, None, "", lines, shipping, in_addition=True))
 
         for kind, sku, amount in data.draw(st.lists(steps, min_size=4, max_size=12)):
             match kind:
@@ -117,7 +117,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
         rules.money_moves_without_us(1, "win")  # the bank must return what it has, before the shop can refund it
         rules.work_off()
         if kinds is NAMED:
-            left = Refunded(Draft(rules.full_order(), 0))
+            left = Granted(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
                 if left.left(line):
                     refund(RefundLine(line.sku, 0, left.left(line)))
@@ -125,7 +125,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
                 refund(shipping=left.shipping_left)
         else:
             rules.refund(None)
-        assert rules.order.refunded == rules.order.total
+        assert rules.order.refunded + rules.order.outstanding == rules.order.total
         assert given_back(rules) == tuple(part for part in rules.order.quote.by_rate if part.gross)
 
 
@@ -138,7 +138,7 @@ def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> N
         rules.refund_line("cup", 3000, is_amount=True)
         send_back(rules, "pot")
         send_back(rules, "cup")
-        scratch, bulb, lamp = rules.full_order().refunds.values()
+        scratch, bulb, lamp = rules.full_order().grants.values()
         assert scratch.by_rate == (Taxed(19000, 2521, 479, 3000),)
         assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (whole_line(rules.order.lines[1]),))
         assert (lamp.lines, lamp.shipping) == ((RefundLine("cup", 1, 7000),), rules.order.quote.shipping)
@@ -192,7 +192,7 @@ def test_the_refund_of_a_cancelled_unit_leaves_the_other_unit_refundable() -> No
 )
 def test_a_refund_names_its_wrong_line(sku: str, code: str, why: str) -> None:
     with sold(LAMP_AND_BULB) as rules, pytest.raises(Problem) as raised:
-        payment_rules.refund(Draft(rules.full_order(), 0), None, "", [RefundLine("cup", 0, 1), RefundLine(sku, 0, 1)])
+        refund_rules.refund(Draft(rules.full_order(), 0), None, "", [RefundLine("cup", 0, 1), RefundLine(sku, 0, 1)])
     (error,) = raised.value.errors
     assert (raised.value.code, error.pointer, error.code) == (code, "/lines/1/sku", why)
 

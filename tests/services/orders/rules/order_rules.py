@@ -32,7 +32,7 @@ from services.admin.audit.orders import orders as _declares_the_checks  # noqa: 
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.orders.order_indexes import attention_index_key, number_of, state_index_key
 from services.admin.audit.orders.stock import PRODUCT_CHECKS, ProductStock, Promised
-from services.contracts.orders import CaptureMode, LineItem, RefundLine
+from services.contracts.orders import CaptureMode, LineItem, Payout, RefundLine
 from services.contracts.prices import Quote
 from services.contracts.states import OrderState
 from services.orders.prices.calculation import Item, calculate
@@ -41,7 +41,13 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.providers.provider import RequiresAction
 from services.orders.records.orders import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.records.restores import Restore
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, reconciliation_rules
+from services.orders.rules import (
+    cancellation_rules,
+    fulfilment_rules,
+    payment_rules,
+    reconciliation_rules,
+    refund_rules,
+)
 from services.orders.rules.actions import overview_of
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.problems import Problem
@@ -65,14 +71,18 @@ outcomes = st.sampled_from(["authorised", "action", "pending", "declined"])
 quantity = st.integers(1, 3)
 
 
+def granted(found: FullOrder) -> int:
+    """Return the sum of the grants that are neither withdrawn nor provisional."""
+    return sum(one.amount for one in found.grants.values() if one.is_valid and one.origin != "provider")
+
+
 class OrderRules(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.shelf, self.bank = Shelf(), Bank()
         self.now_ms = 1
         self.captures_at_once = False
-        limits = {"PAYMENTS_MAX": 3, "REFUNDS_MAX": 3}
-        self.patches = [patch.object(payment_rules, name, value) for name, value in limits.items()]
+        self.patches = [patch.object(payment_rules, "PAYMENTS_MAX", 3), patch.object(refund_rules, "GRANTS_MAX", 3)]
         self.patches += [
             patch.object(fulfilment_rules, name, 3) for name in ("SHIPMENTS_MAX", "RETURNS_MAX", "OPEN_RETURNS_MAX")
         ]
@@ -218,15 +228,14 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(amount=st.none() | st.integers(1, 30))
     def refund(self, amount: int | None) -> None:
-        before = self.order
-        if self.command(lambda draft: payment_rules.refund(draft, amount, "late")):
-            rest = before.captured - before.refunded - before.disputes.taken
-            assert self.order.refunded - before.refunded == (rest if amount is None else amount) <= rest
+        before = granted(self.full_order())
+        if self.command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True)):
+            assert granted(self.full_order()) == (self.order.captured if amount is None else before + amount)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())
     def refund_line(self, sku: str, count: int, is_amount: bool = False) -> None:
         line = RefundLine(sku, 0, count) if is_amount else RefundLine(sku, count, 0)
-        self.command(lambda draft: payment_rules.refund(draft, None, "broken", [line]))
+        self.command(lambda draft: refund_rules.refund(draft, None, "broken", [line], in_addition=True))
 
     @rule(number=st.integers(1, 4))
     def a_refund_fails_later(self, number: int) -> None:
@@ -234,13 +243,21 @@ class OrderRules(RuleBasedStateMachine):
         refund = found.refunds.get(number)
         if refund is not None and refund.state == "succeeded" and refund.origin == "shop":
             self.account(found.payments[refund.attempt]).refunds[refund.request_key] = (refund.amount, "failed")
-            self.apply(lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
+            self.apply(lambda draft: refund_rules.refund_failed(draft, number, "refund_failed"))
 
     @rule(number=st.integers(1, 4))
     def settle_outside(self, number: int) -> None:
-        before = self.order
-        if self.command(lambda draft: payment_rules.settle_outside(draft, number, "by transfer")):
-            assert self.order.refunded == before.refunded + self.full_order().refunds[number].amount <= before.captured
+        before = self.full_order()
+        if self.command(lambda draft: refund_rules.pay_out(draft, number, Payout.OUTSIDE, "by transfer")):
+            assert self.order.refunded == before.order.refunded + before.grants[number].outstanding
+
+    @rule(number=st.integers(1, 4))
+    def retry(self, number: int) -> None:
+        self.command(lambda draft: refund_rules.pay_out(draft, number, Payout.PROVIDER))
+
+    @rule(number=st.integers(1, 4))
+    def withdraw_grant(self, number: int) -> None:
+        self.command(lambda draft: refund_rules.withdraw_grant(draft, number, "a mistake"))
 
     @rule(really=st.integers(0, 3), is_broken=st.booleans())
     def cancel(self, really: int, is_broken: bool = False) -> None:
@@ -261,20 +278,15 @@ class OrderRules(RuleBasedStateMachine):
             self.no_more_went_back_than_they_still_had(before, {sku: count})
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
-        """Check refunds. `gone` are the units that were cancelled or came back. At most their price goes back. All of
-        it does, unless an earlier refund may have been for them, or the shop does not have the money. If staff have
-        refunded units of the same line for less than their price, the missing money may go back too."""
+        """Check grants. `gone` are the units that were cancelled or came back. At most their price is granted. All of
+        it is, unless an earlier grant may have been for them, or no money is left."""
         order = before.order
         price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
-        back = self.order.refunded - order.refunded
-        earlier = [one for one in before.refunds.values() if one.state != "failed"]
-        prices = {line.sku: line.unit_price for line in order.lines if line.sku in gone}
-        by_staff = (line for one in earlier if not one.return_number for line in one.lines if not line.is_cancelled)
-        missing = sum(max(0, line.quantity * prices.get(line.sku, 0) - line.amount) for line in by_staff)
-        assert 0 <= back <= price + missing
-        may_count = any(one.origin != "shop" or any(line.sku in gone for line in one.lines) for one in earlier)
-        if order.captured >= order.owed and not may_count and not order.disputes.taken:
-            assert back == min(price, order.captured - order.refunded)
+        back = granted(self.full_order()) - granted(before)
+        assert 0 <= back <= price
+        may_count = any(line.sku in gone for one in before.grants.values() if one.is_valid for line in one.lines)
+        if order.captured >= order.owed and not may_count:
+            assert back == min(price, order.captured - granted(before))
 
     @rule(sku=st.sampled_from(SKUS), count=quantity)
     def ship(self, sku: str, count: int) -> None:
@@ -439,11 +451,13 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(
         amount=st.integers(1, 9),
-        how=st.sampled_from(["refund", "refund", "charge back", "charge back what was refunded", "win", "lapse"]),
+        how=st.sampled_from(
+            ["refund", "refund", "charge back", "charge back what was refunded", "win", "lose", "lapse"]
+        ),
     )
     def money_moves_without_us(self, amount: int, how: str) -> None:
         """Money moves without a request of ours. Somebody refunds at the bank's own desk, the customer's bank takes
-        money back or returns it, or a hold lapses. The bank reports it, and a worker will look."""
+        money back, returns it or keeps it, or a hold lapses. The bank reports it, and a worker will look."""
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
@@ -455,7 +469,9 @@ class OrderRules(RuleBasedStateMachine):
             elif how == "charge back what was refunded":
                 account.charged_back += min(amount, account.captured - account.charged_back)
             elif how == "win":
-                account.charged_back = 0
+                account.charged_back = account.lost
+            elif how == "lose":
+                account.lost = account.charged_back
             elif account.holds:
                 account.state = "lapsed"
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
@@ -557,9 +573,9 @@ class OrderRules(RuleBasedStateMachine):
         if lost or state == "pending":
             return
         if state == "succeeded":
-            self.finish(job, lambda draft: payment_rules.refund_succeeded(draft, number, "re"))
+            self.finish(job, lambda draft: refund_rules.refund_succeeded(draft, number, "re"))
         else:
-            self.finish(job, lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
+            self.finish(job, lambda draft: refund_rules.refund_failed(draft, number, "refund_failed"))
 
     def apply(self, decide: Callable[[Draft], object]) -> None:
         """Apply a response of the bank. It is never refused, so a `Problem` fails the test."""
@@ -606,7 +622,7 @@ class OrderRules(RuleBasedStateMachine):
                 {"authorising", "unknown", "requires_action", "capturing", "voiding"},
             ),
             (lambda draft: payment_rules.voided(draft, attempt), {"voiding"}),
-            (lambda draft: payment_rules.refund_succeeded(draft, number, "re"), {"pending"}),
+            (lambda draft: refund_rules.refund_succeeded(draft, number, "re"), {"pending"}),
         ][what]
         subject = refund if what == 6 else payment
         if subject is None or subject.state not in expected:
@@ -660,6 +676,7 @@ class OrderRules(RuleBasedStateMachine):
             key=b"orders/order/12",
             order=order,
             payments=tuple(found.payments.values()),
+            grants=tuple(found.grants.values()),
             refunds=tuple(found.refunds.values()),
             shipments=tuple(found.shipments.values()),
             returns=tuple(found.returns.values()),
@@ -721,10 +738,9 @@ class OrderRules(RuleBasedStateMachine):
         left = sum(one.left for one in self.bank.accounts.values())
         assert order.captured - order.refunded - order.disputes.taken == left - settled + twice
         assert order.state is not OrderState.PENDING_PAYMENT
-        failed = [refund for refund in found.refunds.values() if refund.state == "failed"]
+        states = {one.state for one in found.grants.values() if one.origin != "provider"}
         if order.state is OrderState.CANCELLING:
-            assert failed, "the order is being cancelled, but no job is left"
-            assert order.refundable
+            assert "open" in states, "the order is being cancelled, but no job is left"
         assert all(
             payment.state in ("authorised", "captured", "partially_captured", "voided", "failed")
             for payment in found.payments.values()
@@ -733,7 +749,7 @@ class OrderRules(RuleBasedStateMachine):
             assert not any(one.holds for one in self.bank.accounts.values()), "money is held, but nobody will take it"
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
             assert not any(one.holds for one in self.bank.accounts.values())
-            assert not order.refundable or failed
+            assert order.refundable <= order.outstanding or "withdrawn" in states
             away = Promised()  # from a parcel that was lost before the order was cancelled
             away.add(self.case())
             for line in order.lines:
@@ -757,11 +773,8 @@ def bring_to_an_end(rules: OrderRules) -> None:
         rules.attend()  # nothing is shipped while money that went back at the provider needs attention
         _take_the_money(rules)
         _send_the_goods(rules)
-        for number, refund in rules.full_order().refunds.items():
-            if refund.state == "failed":
-                rules.command(lambda draft, number=number: payment_rules.settle_outside(draft, number, "by transfer"))
-        if rules.order.state is OrderState.CANCELLING:  # less is left than the failed refund was for
-            rules.refund(None)
+        for number in rules.full_order().grants:
+            rules.settle_outside(number)
         rules.work_until_nothing_is_due()
     order = rules.order
     assert order.state in _ENDED, f"staff cannot complete an order that is {order.state}: {order}"

@@ -14,7 +14,7 @@ from services.contracts.orders import CaptureMode, LineItem, OrderAction
 from services.contracts.prices import Taxed
 from services.contracts.states import OrderState
 from services.orders.records.restores import Restore
-from services.orders.rules import fulfilment_rules, payment_rules
+from services.orders.rules import fulfilment_rules, payment_rules, refund_rules
 from services.orders.rules.actions import overview_of
 from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import NO_PURPOSE, taken_from
@@ -79,7 +79,7 @@ def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRul
     rules.capture(1, 3)
     rules.work_off()
     for _ in range(3):  # as version 1.0.0 could
-        rules.command(lambda draft: payment_rules.give_back(draft, 1, "late", NO_PURPOSE))
+        rules.command(lambda draft: refund_rules.grant_cancelled(draft, NO_PURPOSE, 1))
     rules.capture(1, None)
     rules.cancel_line("pot", 2)
     rules.work_off()
@@ -87,18 +87,14 @@ def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRul
     assert (rules.order.captured, rules.order.refunded) == (6, 3 + 2)
 
 
-@pytest.mark.parametrize("how", ["returned", "cancelled"])
-def test_a_refunded_unit_is_not_refunded_again(rules: OrderRules, how: str) -> None:
+def test_a_refunded_unit_is_not_refunded_again(rules: OrderRules) -> None:
     """In the past, one of three cups was refunded because it was broken. When it came back, its
     price was refunded again."""
-    rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
-    rules.refund_line("cup", 1 if how == "returned" else 3, is_amount=how == "cancelled")
+    rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
+    rules.refund_line("cup", 1)
     for refunded in (3, 6):
-        if how == "returned":
-            rules.ask_to_return("cup", 1, is_accepted=True)
-            rules.receive(rules.order.returns, None, None, None)
-        else:
-            rules.cancel_line("cup", 1)
+        rules.ask_to_return("cup", 1, is_accepted=True)
+        rules.receive(rules.order.returns, None, None, None)
         assert rules.order.refunded == refunded
 
 
@@ -370,7 +366,7 @@ def test_an_order_whose_refund_fails_is_not_cancelled(rules: OrderRules) -> None
     rules.cancel(0)
     rules.work(0, "declined", 0, lost=False, twice=False)
     assert rules.order.state is OrderState.CANCELLING
-    assert rules.order.needs_attention == payment_rules.REFUND_FAILED
+    assert rules.order.needs_attention == refund_rules.REFUND_FAILED
 
 
 def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) -> None:
@@ -420,37 +416,41 @@ def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: O
         assert not rules.order.attention_codes
 
 
-@pytest.mark.parametrize("earlier", [0, 2], ids=["first refund", "last refund"])
-def test_the_rest_can_be_refunded_after_a_dispute_has_made_a_refund_fail(rules: OrderRules, earlier: int) -> None:
-    """In the past, an order with its number of refunds could not end: the failed refund was too large to be settled."""
+@pytest.mark.parametrize(("outcome", "refunded"), [("win", 9), ("lose", 5)])
+def test_a_refund_that_a_dispute_has_made_fail_is_retried_after_the_decision(
+    rules: OrderRules, outcome: str, refunded: int
+) -> None:
     rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
-    for _ in range(earlier):
-        rules.refund(1)
-        rules.work_off()
     rules.cancel(0)
-    rules.money_moves_without_us(4, "charge back")
-    rules.work_off()
-    assert payment_rules.REFUND_FAILED in rules.order.attention_codes
+    for move in ("charge back", outcome):
+        rules.retry(1)
+        rules.money_moves_without_us(4, move)
+        rules.work_off()
+        assert (rules.order.refunds, rules.order.refunded) == (1, 0)
+        assert refund_rules.REFUND_FAILED in rules.order.attention_codes
     actions = overview_of(rules.full_order(), rules.now_ms, Restore(), is_staff=True).actions
-    assert [one.amount for one in actions if one.name is OrderAction.REFUND] == [5 - earlier]
-    rules.refund(None)
+    assert [one.amount for one in actions if one.name is OrderAction.RETRY_REFUND] == [refunded]
+    rules.retry(1)
     rules.work_off()
-    assert (rules.order.state, rules.order.refunded) == (OrderState.CANCELLED, 5)
+    assert (rules.order.state, rules.order.refunded) == (OrderState.CANCELLED, refunded)
 
 
-def test_refunds_of_the_rest_have_a_limit_too(rules: OrderRules) -> None:
+def test_retries_have_a_limit_after_which_the_grant_can_be_withdrawn(
+    rules: OrderRules, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(refund_rules, "REFUNDS_MAX", 3)
     rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
-    limit = payment_rules.REFUNDS_MAX + payment_rules.REFUNDS_SPARE
-    for _ in range(limit + 1):
-        rules.refund(None)
+    rules.cancel(0)
+    for _ in range(4):
         rules.work_off()
         rules.a_refund_fails_later(rules.order.refunds)
-    assert (rules.order.refunds, rules.order.refunded) == (limit, 0)
-    rules.settle_outside(limit)
-    assert rules.order.refunded == 9
+        rules.retry(1)
+    assert (rules.order.refunds, rules.order.outstanding) == (3, 9)
+    rules.withdraw_grant(1)
+    assert (rules.order.state, rules.order.outstanding) == (OrderState.CANCELLED, 0)
 
 
-def test_the_undisputed_rest_can_be_refunded_while_a_parcel_is_lost(shipped: OrderRules) -> None:
+def test_everything_can_be_refunded_during_a_dispute_while_a_parcel_is_lost(shipped: OrderRules) -> None:
     """In the past, the auditor reported this refund. The lost cup is not paid twice when the dispute is won."""
     shipped.money_moves_without_us(1, "charge back")
     shipped.work_off()
@@ -460,43 +460,7 @@ def test_the_undisputed_rest_can_be_refunded_while_a_parcel_is_lost(shipped: Ord
     shipped.money_moves_without_us(1, "win")
     shipped.work_off()
     shipped.cancel_line("cup", 1)
-    assert (shipped.order.lines[0].cancelled, shipped.order.refunded) == (1, 9)
-
-
-def test_a_refund_of_the_undisputed_rest_does_not_give_away_a_won_dispute(shipped: OrderRules) -> None:
-    """In the past, the cancellation of the pot paid for the cups too, which the customer kept."""
-    shipped.money_moves_without_us(9, "charge back")
-    shipped.work_off()
-    shipped.refund(None)
-    shipped.work_off()
-    shipped.money_moves_without_us(9, "win")
-    shipped.work_off()
-    assert shipped.order.refunded == 1
-    shipped.cancel_line("pot", 1)
-    assert shipped.order.refunded == 1 + 4
-    shipped.ask_to_return("cup", 1, is_accepted=True)
-    shipped.receive(1, None, None, None)
-    assert shipped.order.refunded == 4 + 3 + 3  # staff had named both cups
-
-
-@pytest.mark.parametrize("how", ["returned", "cancelled"])
-def test_a_failed_refund_that_a_won_dispute_has_repeated_is_not_owed(rules: OrderRules, how: str) -> None:
-    """In the past, staff were told to pay it again, if the line had other units."""
-    rules.begin([2], [3], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
-    if how == "returned":
-        rules.ask_to_return("cup", 1, is_accepted=True)
-        rules.receive(1, None, None, None)
-    else:
-        rules.cancel_line("cup", 1)
-    rules.work_off()
-    for number in (1, 2):
-        rules.a_refund_fails_later(number)
-        assert number in overview_of(rules.full_order(), rules.now_ms, Restore(), is_staff=True).owed_refunds
-        for move in ("charge back", "win"):
-            rules.money_moves_without_us(6, move)
-            rules.work_off()
-        rules.settle_outside(number)
-        assert (rules.order.refunds, rules.order.refunded) == (number + 1, 3)
+    assert (shipped.order.lines[0].cancelled, shipped.order.refunded) == (1, 10)
 
 
 @pytest.mark.parametrize("is_at_provider", [True, False])

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from demo.sandbox.adapter import CARD
-from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.orders import CaptureMode, LineItem, Payout
 from services.orders.order import order_store
 from services.orders.payments import payment_jobs
 from services.orders.privacy.erasure import forget
@@ -23,10 +23,11 @@ from services.orders.providers.provider import (
     Succeeded,
 )
 from services.orders.rules import fulfilment_rules as goods
-from services.orders.rules import payment_rules
+from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.cancellation_rules import cancel, cancel_lines
 from services.orders.rules.draft import Draft
-from services.orders.rules.payment_rules import capture, refund, settle_outside
+from services.orders.rules.payment_rules import capture
+from services.orders.rules.refund_rules import pay_out, refund, withdraw_grant
 from tests.support.shop.stories.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged, pay
 
 AUTOMATIC = CaptureMode.AUTOMATIC
@@ -44,8 +45,8 @@ def story(monkeypatch: pytest.MonkeyPatch) -> OrderStory:
         monkeypatch.setattr(module, "now_ms", lambda: story.now_ms)
     monkeypatch.setattr(payment_jobs, "traceparent", lambda: TRACE)
     monkeypatch.setattr(payment_jobs, "_POLLS_MAX", 2)
-    for name, limit in {"REFUNDS_MAX": 3, "PAYMENTS_MAX": 3}.items():
-        monkeypatch.setattr(payment_rules, name, limit)
+    monkeypatch.setattr(payment_rules, "PAYMENTS_MAX", 3)
+    monkeypatch.setattr(refund_rules, "GRANTS_MAX", 3)
     for name, limit in {"SHIPMENTS_MAX": 3, "RETURNS_MAX": 3, "OPEN_RETURNS_MAX": 2}.items():
         monkeypatch.setattr(goods, name, limit)
     return story
@@ -205,10 +206,11 @@ async def test_refunds(story: OrderStory) -> None:
     await work(SILENCE, job="refund 7-1", once=True)
     await work(SILENCE, job="refund 7-1")
     await work(DECLINED, job="refund 7-1", once=True)
+    await do(refund, 1, "again")
     await do(cancel, "too late")
-    await do(settle_outside, 1, "cash")
+    await do(pay_out, 1, Payout.OUTSIDE, "cash")
     await work(None, REFUSED, None, job="refund 7-2")
-    await do(settle_outside, 2, "cash")
+    await do(withdraw_grant, 2, "not worth a transfer")
 
     await story.begin("After a full refund, only the sample is shipped", "captured")
     await do(refund, TOTAL - 1, "sorry")
@@ -227,7 +229,7 @@ async def test_refunds(story: OrderStory) -> None:
     await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)))
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
     await work(charged(TOTAL))
-    await do(settle_outside, 1, "cash")
+    await do(pay_out, 1, Payout.OUTSIDE, "cash")
     await do(Draft.want_attention, "contended")
     await do(Draft.mark_attended, "refund_failed")
     await do(Draft.mark_attended, "contended")

@@ -92,6 +92,7 @@ class Account:
     at_once: bool = False  # the bank captures as soon as it has authorised
     refunded_by_hand: int = 0
     charged_back: int = 0
+    lost: int = 0
 
     @property
     def refunded(self) -> int:
@@ -180,4 +181,5 @@ class Bank:
     def charge_now(self, account: Account) -> Charge:
         """Return the charge with all its refunds."""
         now = self.charge(account)
-        return msgspec.structs.replace(now, refunded=account.refunded, charged_back=account.charged_back)
+        gone = {"refunded": account.refunded, "charged_back": account.charged_back, "lost": account.lost}
+        return msgspec.structs.replace(now, **gone)

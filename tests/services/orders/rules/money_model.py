@@ -1,0 +1,394 @@
+"""A model of what a shop owes for one paid order, and a state machine that compares the rules with it.
+
+The model follows the documented rules, and shares no code with the shop. It keeps a list of debts and a list of
+payouts, and computes everything else from them. It also predicts which commands are refused.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import Final
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from services.contracts.orders import Balance, LineItem, Payout, RefundLine
+from services.contracts.prices import PriceMode
+from services.orders.prices.calculation import Item
+from services.orders.rules import cancellation_rules, refund_rules
+from services.shared.problems import Problem
+from tests.services.orders.rules.sale import Sale
+
+SHIPPING: Final = "shipping"
+RATES: Final = {"lamp": 19_000, "bulb": 7_000}
+
+
+@dataclass(eq=False)
+class Debt:
+    """`named` has the money for each product and for shipping. The rest of `amount` is goodwill. `units` are those that
+    the customer no longer pays for, although they were not cancelled."""
+
+    amount: int
+    named: Counter[str]
+    units: Counter[str]
+    set_off: int = 0
+    needs_staff: bool = False
+    is_withdrawn: bool = False
+
+
+@dataclass
+class Transfer:
+    debt: Debt
+    amount: int
+    via: str
+    state: str
+
+
+@dataclass
+class Model:
+    prices: dict[str, int]  # of each whole line, and of shipping
+    ordered: Counter[str]
+    delivered: Counter[str]
+    by_transfer: bool
+    cancelled: Counter[str] = field(default_factory=Counter)
+    returned: Counter[str] = field(default_factory=Counter)
+    debts: list[Debt] = field(default_factory=list)
+    payouts: list[Transfer] = field(default_factory=list)
+    dashboard: list[int] = field(default_factory=list)
+    disputed: int = 0
+    lost: int = 0
+    is_cancelled: bool = False
+
+    @property
+    def paid(self) -> int:
+        return sum(self.prices.values())
+
+    @property
+    def valid(self) -> list[Debt]:
+        return [one for one in self.debts if not one.is_withdrawn]
+
+    @property
+    def unpaid(self) -> list[Debt]:
+        return [one for one in self.valid if self.owed(one)]
+
+    @property
+    def ungranted(self) -> int:
+        return self.paid - sum(one.amount for one in self.valid)
+
+    @property
+    def unassigned(self) -> int:
+        return sum(self.dashboard) + self.lost - sum(one.set_off for one in self.valid)
+
+    @property
+    def unrefunded(self) -> int:
+        return self.paid - self.sent("pending", "succeeded", "settled_outside") - sum(self.dashboard)
+
+    @property
+    def in_hand(self) -> int:
+        return self.unrefunded - self.disputed - self.lost
+
+    def sent(self, *states: str) -> int:
+        return sum(one.amount for one in self.payouts if one.state in states)
+
+    def owed(self, debt: Debt) -> int:
+        sent = sum(one.amount for one in self.payouts if one.debt is debt and one.state != "failed")
+        return 0 if debt.is_withdrawn else debt.amount - sent - debt.set_off
+
+    def left(self, name: str) -> int:
+        return self.prices[name] - sum(one.named[name] for one in self.valid)
+
+    def refunded_units(self, sku: str) -> int:
+        return min(self.delivered[sku], sum(one.units[sku] for one in self.valid))
+
+    def worth(self, sku: str, units: int) -> int:
+        """Return the price of the cancelled units of a line and of `units` more, rounded half up."""
+        return int(Fraction(self.prices[sku] * (self.cancelled[sku] + units), self.ordered[sku]) + Fraction(1, 2))
+
+    def worth_of_gone(self, sku: str) -> int:
+        """A unit that staff have refunded is the first one that the customer returns."""
+        return self.worth(sku, max(self.returned[sku], self.refunded_units(sku)))
+
+    def with_shipping(self, sku: str, amount: int) -> dict[str, int]:
+        keeps_nothing = self.cancelled + self.returned == self.ordered
+        return {sku: max(0, amount), SHIPPING: self.left(SHIPPING) * keeps_nothing}
+
+    def grant(self, named: dict[str, int], amount: int | None = None, **units: int) -> Debt:
+        """Add a debt, by default for all that is `named` and still left of the order. Shipping is served last."""
+        amount = min(sum(named.values()), self.ungranted) if amount is None else amount
+        debt = Debt(amount, Counter(), Counter(units), needs_staff=self.by_transfer)
+        for name in self.prices:
+            debt.named[name] = min(named.get(name, 0), amount - debt.named.total())
+        if amount:
+            self.debts.append(debt)
+            self.set_off()
+        return debt
+
+    def grant_everything(self) -> Debt:
+        rests = {name: self.left(name) for name in self.prices}
+        units = {sku: self.ordered[sku] - self.cancelled[sku] - self.refunded_units(sku) for sku in self.ordered}
+        return self.grant(rests, **{sku: count for sku, count in units.items() if rests[sku]})
+
+    def pay(self, debt: Debt, via: str) -> None:
+        self.payouts.append(Transfer(debt, self.owed(debt), via, "settled_outside" if via == "outside" else "pending"))
+
+    def withdraw(self, debt: Debt) -> None:
+        kept, debt.is_withdrawn = debt.amount - self.owed(debt), True
+        rest = Debt(kept, Counter(), Counter(), debt.set_off)
+        for name in self.prices:
+            rest.named[name] = min(debt.named[name], kept - rest.named.total())
+        for payout in self.payouts if kept else ():
+            payout.debt = rest if payout.debt is debt else payout.debt
+        self.debts += [rest] if kept else []
+
+    def set_off(self) -> None:
+        for debt in self.valid:
+            debt.set_off += max(0, min(self.unassigned, self.owed(debt)))
+        for debt in reversed(self.valid):
+            if back := max(0, min(-self.unassigned, debt.set_off)):
+                debt.set_off, debt.needs_staff = debt.set_off - back, True
+
+    def pay_automatically(self) -> None:
+        self.set_off()
+        for debt in self.unpaid:
+            if not (debt.needs_staff or self.disputed):
+                self.pay(debt, "provider")
+
+
+skus = st.sampled_from(list(RATES))
+counts = st.sampled_from([1, 1, 1, 2])
+amounts = st.sampled_from([1, 490, 2000, 3000, 4000, 10_000]) | st.integers(1, 30_000)
+picks = st.integers(0, 5)
+
+
+class Refunds(RuleBasedStateMachine):
+    """A step is followed by `compare`, which first lets the model make its automatic payouts."""
+
+    sale: Sale
+    model: Model
+
+    @initialize(
+        prices=st.just((10_000, 2000)) | st.tuples(st.integers(5, 9999), st.integers(5, 9999)),
+        ordered=st.tuples(st.integers(1, 4), st.integers(1, 3)),
+        delivered=st.sampled_from([(2, 1), (0, 0), (1, 0), (1, 1), (3, 1), (4, 3)]),
+        shipping=st.sampled_from([490, 0]),
+        percent=st.sampled_from([0, 10, 33]),
+        mode=st.sampled_from(PriceMode),
+        by_transfer=st.sampled_from([False] * 5 + [True]),
+    )
+    def sell(
+        self, prices: tuple[int, int], ordered: tuple[int, int], delivered: tuple[int, int], shipping: int,
+        percent: int, mode: PriceMode, by_transfer: bool,
+    ) -> None:  # fmt: skip
+        items = {sku: Item(*one, RATES[sku]) for sku, *one in zip(RATES, prices, ordered, strict=True)}
+        self.sale = Sale(items, shipping, percent, mode, by_transfer=by_transfer)
+        order, units = self.sale.found.order, Counter(dict(zip(RATES, ordered, strict=True)))
+        totals = {line.sku: line.total for line in order.lines}
+        totals[SHIPPING] = order.total - sum(totals.values())
+        self.model = Model(totals, units, units & Counter(dict(zip(RATES, delivered, strict=True))), by_transfer)
+        if self.model.delivered:
+            self.sale.deliver(**self.model.delivered)
+
+    def teardown(self) -> None:
+        if hasattr(self, "model") and sys.exception() is None:
+            self.sale.audit()
+            model, sale = self.model, self.sale
+            provisional = max(0, model.unassigned - model.lost)
+            granted, pending = model.paid - model.ungranted + provisional, model.sent("pending")
+            owed = sum(map(model.owed, model.debts))
+            paid_out = model.sent("succeeded", "settled_outside") + sum(one.set_off for one in model.valid)
+            assert sale.balance == Balance(model.paid, granted, paid_out + provisional, pending, owed, model.unassigned)
+
+    # --- grants -------------------------------------------------------------------------------------------------------
+
+    def refund(self, is_allowed: bool, amount: int | None, *lines: RefundLine, shipping: int = 0, credit: bool) -> bool:
+        """Ask for a refund, and check the response. Credit is only tried without a dispute, which could hold it."""
+        options = {"to_credit": credit and not self.model.disputed, "in_addition": bool(self.model.unpaid)}
+        assert self.sale.accepts(refund_rules.refund, amount, "sorry", lines, shipping, **options) == is_allowed
+        return is_allowed
+
+    def granted(self, debt: Debt, *, credit: bool) -> None:
+        if credit and not self.model.disputed and self.model.owed(debt):
+            self.model.pay(debt, "store_credit")
+
+    @rule(amount=amounts, credit=st.booleans())
+    def give_goodwill(self, amount: int, credit: bool) -> None:
+        if self.refund(amount <= self.model.ungranted, amount, credit=credit):
+            self.granted(self.model.grant({}, amount), credit=credit)
+
+    @rule(name=st.sampled_from([*RATES, SHIPPING]), amount=amounts, credit=st.booleans())
+    def reduce_a_price(self, name: str, amount: int, credit: bool) -> None:
+        lines = () if name == SHIPPING else (RefundLine(name, 0, amount),)
+        is_allowed = amount <= min(self.model.ungranted, self.model.left(name))
+        if self.refund(is_allowed, None, *lines, shipping=0 if lines else amount, credit=credit):
+            self.granted(self.model.grant({name: amount}), credit=credit)
+
+    @precondition(lambda self: self.model.delivered)
+    @rule(sku=skus, count=counts, credit=st.booleans())
+    def refund_units(self, sku: str, count: int, credit: bool) -> None:
+        model, before = self.model, self.model.refunded_units(sku)
+        price = min(model.worth(sku, before + count) - model.worth(sku, before), model.left(sku))
+        is_allowed = before + count <= model.delivered[sku] and min(price, model.ungranted) > 0
+        if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
+            self.granted(model.grant({sku: price}, **{sku: count}), credit=credit)
+
+    @precondition(lambda self: len(self.model.debts) > 2)  # seldom, because it leaves nothing to grant
+    @rule(credit=st.booleans())
+    def refund_everything(self, credit: bool) -> None:
+        if self.refund(self.model.ungranted > 0, None, credit=credit):
+            self.granted(self.model.grant_everything(), credit=credit)
+
+    @precondition(lambda self: self.model.ordered - self.model.delivered - self.model.cancelled)
+    @rule(sku=skus, count=counts)
+    def cancel_units(self, sku: str, count: int) -> None:
+        model, before = self.model, self.model.worth_of_gone(sku)
+        after = model.cancelled + Counter({sku: count})
+        is_allowed = after + model.delivered <= model.ordered and after != model.ordered and not model.is_cancelled
+        assert self.sale.accepts(cancellation_rules.cancel_lines, (LineItem(sku, count),), "gone") == is_allowed
+        if is_allowed:
+            model.cancelled = after
+            model.grant(model.with_shipping(sku, min(model.worth_of_gone(sku) - before, model.left(sku))))
+
+    @precondition(lambda self: not self.model.delivered and not self.model.is_cancelled)
+    @rule()
+    def cancel_the_order(self) -> None:
+        self.sale.do(cancellation_rules.cancel, "too slow")
+        self.model.is_cancelled = True
+        self.model.grant_everything()
+
+    @precondition(lambda self: self.model.delivered - self.model.returned)
+    @rule(pick=picks, count=counts, agreed=st.none() | st.just(0) | amounts)
+    def receive_a_return(self, pick: int, count: int, agreed: int | None) -> None:
+        model, kept = self.model, self.model.delivered - self.model.returned
+        sku = list(kept)[pick % len(kept)]
+        count, before, is_allowed = min(count, kept[sku]), model.worth_of_gone(sku), (agreed or 0) <= model.ungranted
+        try:
+            self.sale.receive(sku, count, agreed)
+        except Problem:
+            assert not is_allowed
+            return
+        assert is_allowed
+        model.returned[sku] += count
+        after, granted = model.worth_of_gone(sku), model.prices[sku] - model.left(sku)
+        price = after - max(before, granted)
+        units = min(count, model.returned[sku] - model.refunded_units(sku)) if price > 0 else 0
+        model.grant(model.with_shipping(sku, price), agreed, **{sku: units})
+
+    def number_of(self, debt: Debt) -> int:
+        numbers = [one.number for one in self.sale.found.grants.values() if one.origin != "provider"]
+        return numbers[self.model.debts.index(debt)]
+
+    @precondition(lambda self: self.model.unpaid)
+    @rule(pick=picks)
+    def withdraw(self, pick: int) -> None:
+        debt = self.model.unpaid[pick % len(self.model.unpaid)]
+        self.sale.do(refund_rules.withdraw_grant, self.number_of(debt), "a mistake")
+        self.model.withdraw(debt)
+
+    # --- payouts ------------------------------------------------------------------------------------------------------
+
+    @precondition(lambda self: self.model.debts)
+    @rule(pick=picks, via=st.sampled_from(Payout))
+    def pay_out(self, pick: int, via: Payout) -> None:
+        model = self.model
+        debts = model.unpaid or model.debts
+        debt = debts[pick % len(debts)]
+        is_allowed = 0 < model.owed(debt) <= model.in_hand and not (model.by_transfer and via == "provider")
+        assert self.sale.accepts(refund_rules.pay_out, self.number_of(debt), via) == is_allowed
+        if is_allowed:
+            model.pay(debt, via)
+
+    def payout(self, pick: int, *states: str) -> tuple[int, Transfer]:
+        """Pick a payout in one of these states, and return it with the number of its refund."""
+        numbers = [one.number for one in self.sale.found.refunds.values() if one.origin == "shop"]
+        payouts = [one for one in zip(numbers, self.model.payouts, strict=True) if one[1].state in states]
+        return payouts[-1 - pick % len(payouts)]
+
+    @precondition(lambda self: self.model.sent("pending"))
+    @rule(pick=picks)
+    def a_refund_succeeds(self, pick: int) -> None:
+        number, payout = self.payout(pick, "pending")
+        self.sale.succeed(number)
+        payout.state = "succeeded"
+
+    @precondition(lambda self: self.model.sent("pending", "succeeded", "settled_outside"))
+    @rule(pick=picks)
+    def a_refund_fails(self, pick: int) -> None:
+        number, payout = self.payout(pick, "pending", "succeeded", "settled_outside")
+        if payout.via == "outside":
+            self.sale.do(refund_rules.mark_failed, number, "the account is closed")
+        else:
+            self.sale.fail(number)
+        payout.state, payout.debt.needs_staff = "failed", True
+
+    # --- money that moves at the provider -----------------------------------------------------------------------------
+
+    def tell_the_shop(self) -> None:
+        self.sale.at_provider(dashboard=sum(self.model.dashboard), disputed=self.model.disputed, lost=self.model.lost)
+
+    @precondition(lambda self: not self.model.by_transfer)
+    @rule(amount=amounts | st.just(10**6))
+    def open_a_dispute(self, amount: int) -> None:
+        """A bank may also take money that was refunded already."""
+        self.model.disputed = min(self.model.disputed + amount, self.model.paid - self.model.lost)
+        self.tell_the_shop()
+
+    @precondition(lambda self: self.model.disputed)
+    @rule(lost=st.sampled_from([0, 0, 10**6]) | amounts)
+    def decide_the_dispute(self, lost: int) -> None:
+        self.model.lost, self.model.disputed = self.model.lost + min(lost, self.model.disputed), 0
+        self.tell_the_shop()
+
+    @precondition(lambda self: not self.model.by_transfer and self.model.unrefunded)
+    @rule(amount=amounts)
+    def refund_in_the_dashboard(self, amount: int) -> None:
+        self.model.dashboard.append(min(amount, self.model.unrefunded))
+        self.tell_the_shop()
+
+    # While one of its own refunds is pending, the shop cannot see that the provider's total has fallen.
+    @precondition(lambda self: self.model.dashboard and not self.model.sent("pending"))
+    @rule(pick=picks)
+    def a_refund_in_the_dashboard_fails(self, pick: int) -> None:
+        self.model.dashboard.pop(pick % len(self.model.dashboard))
+        self.tell_the_shop()
+
+    # --- the comparison -----------------------------------------------------------------------------------------------
+
+    @invariant()
+    def compare(self) -> None:
+        self.model.pay_automatically()
+        self.compare_money()
+        self.compare_documents()
+
+    def compare_money(self) -> None:
+        model, found = self.model, self.sale.found
+        grants = [one for one in found.grants.values() if one.origin != "provider"]
+        for_staff = [bool(one.needs_staff and model.owed(one)) for one in model.debts]
+        assert [(one.amount, one.outstanding) for one in grants] == [(it.amount, model.owed(it)) for it in model.debts]
+        assert [one.state == "open" for one in grants] == for_staff
+        assert bool({"refund_failed", "refund_by_hand"} & set(found.order.attention_codes)) == any(for_staff)
+        refunds = [(one.grant, one.amount, one.state) for one in found.refunds.values() if one.origin == "shop"]
+        assert refunds == [(self.number_of(one.debt), one.amount, one.state) for one in model.payouts]
+        assert model.ungranted >= 0
+        assert all(model.left(name) >= 0 for name in model.prices)
+        if model.is_cancelled and not model.unpaid and not model.sent("pending"):
+            assert found.order.state == "cancelled"
+
+    def compare_documents(self) -> None:
+        model, sale = self.model, self.sale
+        summaries = [one.summary for one in sale.documents]
+        for debt in model.debts:
+            number = self.number_of(debt)
+            kinds = ["credit_note", "correction"] if debt.is_withdrawn else ["credit_note"]
+            expected = [(kind, debt.amount, sale.found.grants[number].by_rate) for kind in kinds]
+            assert [(one.kind, one.total, one.by_rate) for one in summaries if one.refund == number] == expected
+        assert sum(one.kind.sign * one.total for one in summaries) == model.in_hand - sum(map(model.owed, model.debts))
+        gross, tax, provisional = sale.books("gross"), sale.books("tax"), max(0, model.unassigned - model.lost)
+        assert sum(gross.values()) == model.ungranted - provisional
+        for rate, rest in gross.items():
+            assert 0 <= tax[rate] <= rest
+            assert abs(tax[rate] - Fraction(rest * rate, 100_000 + rate)) <= 3 + len(summaries)  # each one is rounded
+        if not provisional and all(one.named.total() == one.amount for one in model.debts):
+            assert all(gross[rate] >= model.left(sku) for sku, rate in RATES.items())

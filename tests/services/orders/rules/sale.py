@@ -1,0 +1,131 @@
+"""A paid order in a shop that issues invoices. Nothing happens by itself: the test decides how each refund ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from msgspec.structs import asdict, replace
+
+import kvstore
+from demo.sandbox.adapter import CARD
+from services.admin.audit.findings import Findings
+from services.admin.audit.orders.invoices import differences
+from services.admin.audit.orders.order_case import ORDER_CHECKS
+from services.contracts.invoices import Document, Invoicing
+from services.contracts.orders import Balance, CaptureMode, LineItem, RefundLine
+from services.contracts.prices import PriceMode
+from services.orders.invoices.contents import document_of
+from services.orders.prices.calculation import Discount, Item, calculate
+from services.orders.providers.offline import BankTransfer
+from services.orders.providers.provider import Charge, RequiresAction
+from services.orders.records.invoices import WAITING, Counter, decode_cause
+from services.orders.records.orders import OrderLine, order_key
+from services.orders.records.restores import Restore
+from services.orders.rules import fulfilment_rules, payment_rules, reconciliation_rules, refund_rules
+from services.orders.rules.actions import overview_of
+from services.orders.rules.draft import Draft
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+from tests.services.orders.invoices.random_sales import SELLERS
+from tests.services.orders.rules.order_rules import ORDER_ID, OrderRules
+
+_INVOICING: Final = Invoicing(SELLERS[0], True, "UTC", 10)
+_TRANSFER: Final = BankTransfer("IBAN").method
+
+
+class Sale:
+    """`found` is the order as it is stored, and `documents` are its invoices, credit notes and other entries."""
+
+    def __init__(
+        self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
+        *, by_transfer: bool = False,
+    ) -> None:  # fmt: skip
+        priced = calculate(list(items.values()), mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
+        goods = zip(items.items(), priced.lines, strict=True)
+        lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for (sku, item), line in goods)
+        self._shop = OrderRules()
+        self._shop.teardown()  # this restores the real limits
+        self._shop.place_quoted(lines, priced.quote)
+        self._shop.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self._shop.order, is_invoiced=True)))])
+        self.found = self._shop.full_order()
+        self.documents: list[Document] = []
+        self._charge = Charge("ch", "EUR", self.found.order.total, self.found.order.total, 0)
+        self.do(payment_rules.pay, _TRANSFER if by_transfer else CARD, "", CaptureMode.AUTOMATIC)
+        if by_transfer:
+            self.do(payment_rules.action_required, 1, RequiresAction("ch", instructions="IBAN"))
+            self.do(payment_rules.mark_paid, 1, None, "statement 1")
+        else:
+            self.do(payment_rules.authorised, 1, self._charge)
+
+    def do(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
+        """Apply a rule, store the change, and issue its documents. Raises the rule's `Problem`."""
+        draft, writes = Draft(self.found, self._shop.now_ms), []
+        rule(draft, *arguments, **options)
+        for one in draft.operations():
+            if isinstance(one, kvstore.Append) and one.prefix == WAITING:
+                cause, earlier = decode_cause(one.value), [document.summary for document in self.documents]
+                number, grant = Counter(cause.place, 0), draft.grants.get(cause.refund)
+                self.documents.append(document_of(cause, number, _INVOICING, draft.order, grant, earlier))
+            elif not isinstance(one, kvstore.Append):
+                writes.append(one)
+        self._shop.shelf.write(writes)
+        self.found = self._shop.full_order()
+
+    def accepts(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> bool:
+        """Apply a rule, and return False if it refuses."""
+        try:
+            self.do(rule, *arguments, **options)
+        except Problem:
+            return False
+        return True
+
+    def deliver(self, **units: int) -> None:
+        self.do(fulfilment_rules.ship, tuple(LineItem(*one) for one in units.items()), "Post", "P")
+        self.do(fulfilment_rules.deliver, self.found.order.shipments)
+
+    def refund(self, amount: int | None = None, *lines: RefundLine, shipping: int = 0, to_credit: bool = False) -> None:
+        self.do(refund_rules.refund, amount, "sorry", lines, shipping, to_credit=to_credit, in_addition=True)
+
+    def receive(self, sku: str, count: int = 1, agreed: int | None = None) -> None:
+        """Request, approve and receive a return, all in one change."""
+
+        def receive(draft: Draft) -> None:
+            number = fulfilment_rules.request_return(draft, (LineItem(sku, count),), "too blue").number
+            fulfilment_rules.approve_return(draft, number, "")
+            fulfilment_rules.receive_return(draft, number, None, (), agreed, "")
+
+        self.do(receive)
+
+    def succeed(self, number: int = 0) -> None:
+        """Let a refund succeed, by default the newest one."""
+        self.do(refund_rules.refund_succeeded, number or self.found.order.refunds, "re")
+
+    def fail(self, number: int = 0) -> None:
+        """Let a refund fail, by default the newest one."""
+        self.do(refund_rules.refund_failed, number or self.found.order.refunds, "refund_failed")
+
+    def at_provider(self, *, dashboard: int = 0, disputed: int = 0, lost: int = 0) -> None:
+        """Tell the shop the totals of the dashboard's refunds, of the open disputes, and of the lost ones."""
+        ours = (one for one in self.found.refunds.values() if one.origin == "shop" and not one.to_credit)
+        refunded = dashboard + sum(one.amount for one in ours if one.state in ("pending", "succeeded"))
+        charge = replace(self._charge, refunded=refunded, charged_back=disputed + lost, lost=lost)
+        self.do(reconciliation_rules.reconcile, 1, charge)
+
+    @property
+    def balance(self) -> Balance:
+        return overview_of(self.found, self._shop.now_ms, Restore(), is_staff=False).balance
+
+    def books(self, field: str) -> dict[int, int]:
+        """Return, by tax rate, the `net`, `tax` or `gross` of the invoice less its credit notes."""
+        sums: dict[int, int] = {}
+        for document in self.documents:
+            sign = {"invoice": 1, "credit_note": -1, "correction": 1}.get(document.summary.kind, 0)
+            for part in document.summary.by_rate if sign else ():
+                sums[part.rate] = sums.get(part.rate, 0) + sign * getattr(part, field)
+        return sums
+
+    def audit(self) -> None:
+        findings, case = Findings(), self._shop.case()
+        ORDER_CHECKS.run(case, findings)
+        assert [*findings.kept, *differences(case, self.documents, [])] == []

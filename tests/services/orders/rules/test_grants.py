@@ -1,0 +1,149 @@
+"""What the shop owes does not depend on which refunds fail. A lamp costs 100, a bulb 20, and shipping 4.90."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+from services.contracts.orders import LineItem, OrderAction, Payout, RefundLine
+from services.orders.prices.calculation import Item
+from services.orders.records.restores import Restore
+from services.orders.rules import cancellation_rules, refund_rules
+from services.orders.rules.actions import overview_of
+from services.shared.problems import Problem
+from tests.services.orders.rules.money_model import Refunds
+from tests.services.orders.rules.sale import Sale
+from tests.support.length import length
+
+Sell = Callable[..., Sale]
+
+
+@pytest.mark.parametrize("batch", range(length(short=1, long=10)))  # so that each one ends within the time limit
+def test_the_rules_agree_with_a_model_of_money(batch: int) -> None:
+    chosen = settings(
+        max_examples=length(short=15, long=1000),
+        stateful_step_count=20,
+        deadline=None,
+        derandomize=length(short=True, long=False),
+        suppress_health_check=list(HealthCheck),
+    )
+    run_state_machine_as_test(Refunds, settings=chosen)
+
+
+@pytest.fixture
+def sell() -> Iterator[Sell]:
+    """Yield a function that sells lamps and bulbs. The auditor checks the order after the test."""
+    sales = []
+
+    def sell(lamps: int, bulbs: int = 0) -> Sale:
+        items = {"lamp": Item(10_000, lamps, 19_000), "bulb": Item(2000, bulbs, 7000)}
+        sales.append(Sale({sku: item for sku, item in items.items() if item.quantity}, shipping=490))
+        return sales[-1]
+
+    yield sell
+    for sale in sales:
+        sale.audit()
+
+
+def grants(sale: Sale) -> list[tuple[int, str]]:
+    return [(one.amount, one.state) for one in sale.found.grants.values()]
+
+
+def kinds(sale: Sale) -> list[str]:
+    return [one.summary.kind for one in sale.documents if one.summary.kind.is_for_customer]
+
+
+def test_a_discount_on_a_delivered_lamp_does_not_reduce_the_refund_of_a_cancelled_one(sell: Sell) -> None:
+    sale = sell(2)
+    sale.deliver(lamp=1)
+    sale.refund(None, RefundLine("lamp", 0, 3000))
+    sale.do(cancellation_rules.cancel_lines, (LineItem("lamp", 1),), "sold out")
+    assert [one.amount for one in sale.found.refunds.values()] == [3000, 10_000]
+
+
+def test_a_won_dispute_pays_nothing_for_a_return_that_was_agreed_at_zero(sell: Sell) -> None:
+    sale = sell(1)
+    sale.deliver(lamp=1)
+    sale.refund(2000)
+    sale.succeed()
+    sale.receive("lamp", agreed=0)
+    sale.at_provider(disputed=8490)
+    sale.at_provider()
+    assert (grants(sale), sale.found.order.refunded) == ([(2000, "settled")], 2000)
+
+
+def test_a_later_return_leaves_failed_refunds_open(sell: Sell) -> None:
+    sale = sell(3, 1)
+    sale.deliver(lamp=3, bulb=1)
+    sale.refund(None, RefundLine("lamp", 1, 0))
+    sale.fail()
+    sale.receive("bulb")
+    sale.fail()
+    sale.receive("lamp", 2)
+    sale.succeed()
+    assert grants(sale) == [(10_000, "open"), (2000, "open"), (10_000, "settled")]
+    assert (sale.balance.owed, sale.found.order.needs_attention) == (12_000, "refund_failed")
+
+
+def test_a_failed_discount_stays_open_after_returns_until_it_is_settled(sell: Sell) -> None:
+    sale = sell(3)
+    sale.deliver(lamp=3)
+    sale.refund(None, RefundLine("lamp", 0, 3000))
+    sale.fail()
+    for agreed in (4000, None):
+        sale.receive("lamp", agreed=agreed)
+        sale.succeed()
+    assert grants(sale) == [(3000, "open"), (4000, "settled"), (10_000, "settled")]
+    sale.do(refund_rules.pay_out, 1, Payout.OUTSIDE, "by transfer")
+    assert (sale.balance.paid_out, sale.balance.owed, sale.found.order.needs_attention) == (17_000, 0, "")
+
+
+def test_failed_refunds_never_owe_more_than_was_paid(sell: Sell) -> None:
+    sale = sell(1)
+    sale.deliver(lamp=1)
+    sale.refund(2000)
+    sale.fail()
+    sale.receive("lamp")
+    sale.fail()
+    assert sale.balance.owed == 10_490
+
+
+def test_a_lamp_that_is_refunded_during_a_dispute_is_paid_in_full_when_it_is_won(sell: Sell) -> None:
+    sale = sell(1, 3)
+    sale.deliver(lamp=1, bulb=3)
+    sale.at_provider(disputed=10_000)
+    sale.refund(None, RefundLine("lamp", 1, 0))
+    assert (sale.balance.paid, sale.balance.owed, sale.found.refunds) == (16_490, 10_000, {})
+    sale.at_provider()
+    sale.succeed()
+    assert (sale.balance.paid_out, sale.balance.owed) == (10_000, 0)
+
+
+def test_a_failed_refund_is_retried_and_not_entered_again(sell: Sell) -> None:
+    sale = sell(3)
+    sale.deliver(lamp=3)
+    sale.receive("lamp")
+    sale.fail()
+    with pytest.raises(Problem) as refused:
+        sale.do(refund_rules.refund, 10_000, "again")
+    assert refused.value.code == "refund_outstanding"
+    actions = overview_of(sale.found, 1, Restore(), is_staff=True).actions
+    assert [(one.number, one.amount) for one in actions if one.name is OrderAction.RETRY_REFUND] == [(1, 10_000)]
+    sale.do(refund_rules.pay_out, 1, Payout.PROVIDER)
+    sale.succeed()
+    assert (sale.balance.paid_out, sale.balance.owed, kinds(sale)) == (10_000, 0, ["invoice", "credit_note"])
+
+
+@pytest.mark.parametrize("is_lost_first", [True, False])
+def test_an_unshipped_order_of_a_stolen_card_keeps_no_tax(sell: Sell, is_lost_first: bool) -> None:
+    sale = sell(1, 1)
+    sale.at_provider(disputed=12_490)
+    if is_lost_first:
+        sale.at_provider(lost=12_490)
+    sale.do(cancellation_rules.cancel, "a stolen card")
+    sale.at_provider(lost=12_490)
+    assert (sale.found.order.state, grants(sale), sale.found.refunds) == ("cancelled", [(12_490, "settled")], {})
+    assert (kinds(sale), sale.books("tax")) == (["invoice", "credit_note"], {19_000: 0, 7000: 0})
