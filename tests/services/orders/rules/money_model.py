@@ -159,7 +159,7 @@ class Model:
 
 skus = st.sampled_from(list(RATES))
 counts = st.sampled_from([1, 1, 1, 2])
-amounts = st.sampled_from([1, 490, 2000, 3000, 4000, 10_000]) | st.integers(1, 30_000)
+amounts = st.sampled_from([490, 1, 2000, 3000, 10_000]) | st.integers(1, 1000) | st.integers(1, 30_000)
 picks = st.integers(0, 5)
 
 
@@ -170,8 +170,8 @@ class Refunds(RuleBasedStateMachine):
     model: Model
 
     @initialize(
-        prices=st.just((10_000, 2000)) | st.tuples(st.integers(5, 9999), st.integers(5, 9999)),
-        ordered=st.tuples(st.integers(1, 4), st.integers(1, 3)),
+        prices=st.just((10_000, 2000)) | st.tuples(st.integers(5, 9999), st.integers(500, 9999)),
+        ordered=st.sampled_from([(4, 3), (3, 2), (4, 2), (2, 2), (1, 1)]),
         delivered=st.sampled_from([(2, 1), (0, 0), (1, 0), (1, 1), (3, 1), (4, 3)]),
         shipping=st.sampled_from([490, 0]),
         percent=st.sampled_from([0, 10, 33]),

@@ -299,7 +299,8 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def attend(self) -> None:
-        self.command(lambda draft: draft.mark_attended(*draft.order.attention_codes))
+        self.command(lambda draft: draft.mark_attended(*draft.order.holds))
+        self.command(payment_rules.attend)
 
     @rule()
     def say_where_to(self) -> None:
