@@ -209,7 +209,8 @@ def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
         charge = payment.provider, payment.charge
         sums[charge] = sum(one.set_off for one in books.grants.values())
         for one in books.refunds.values():
-            amount = 0 if one.state is RefundState.FAILED else one.amount
+            is_void = one.state is RefundState.FAILED or (one.grant and not books.grants[one.grant].is_valid)
+            amount = 0 if is_void else one.amount
             if one.origin is not RefundOrigin.SHOP:
                 sums[charge] -= amount
             elif one.to_credit or (one.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
