@@ -270,6 +270,7 @@ class Customer:
             "order_state",
             "payment_in_progress",
             "unpaid_budget",
+            "insufficient_stock",  # the goods of an unreserved order are gone
             "email_not_verified",
             "payment_method_unavailable",
         )

@@ -26,6 +26,7 @@ from services.shared.store.ids import ID_MAX, Timestamp
 # lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
 LINES_MAX: Final = 250
 LINES_BYTES_MAX: Final = LINES_MAX * 1280  # of a list of lines in a request. JSON may write a character in 12 bytes
+SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order whose goods were gone when it was paid
 NOTE_CHARS_MAX: Final = 500  # of a customer's note: a paragraph on the packing slip
 SLIPS_MAX: Final = 50  # packing slips in one request: a morning's work at one table
 # The `user_id` of a guest's order. Accounts get such ids only in the year 2094.
@@ -163,6 +164,9 @@ class OrderBody(Struct, frozen=True):
     """An order. Amounts are in minor units of `currency`. `refunded` does not include pending refunds. `return_status`
     is the state of the newest return.
 
+    If `is_unreserved`, tell the customer before they pay: the order gets its goods and its coupon only when it is paid.
+    If they are gone by then, it is cancelled with the `cancel_reason` `sold_out`, and refunded.
+
     If the customer is erased, a paid order keeps its contact and tracking numbers hidden, as a proof against claims.
     They are deleted at `proof_kept_until`. If a payment is disputed at that time, they go when the dispute ends."""
 
@@ -186,6 +190,7 @@ class OrderBody(Struct, frozen=True):
     quote: Quote
     proof_kept_until: Timestamp | None = None
     metadata: dict[str, str] = {}
+    is_unreserved: bool = False
 
 
 class GuestOrderBody(Struct, frozen=True):
@@ -622,6 +627,7 @@ class OverviewBody(Struct, frozen=True):
     disputes: Disputes | None
     has_documents: bool
     version: str
+    is_sold_out: bool
     needs_colleague: bool
 
 

@@ -67,11 +67,10 @@ class TextBody(Struct, frozen=True):
 
 
 class Budget(Struct, frozen=True):
-    """The most that all unpaid orders of the shop may take together.
+    """The limits for unpaid orders.
 
     - `stock_percent`: the share of the stock that bank transfers and cash on delivery may reserve. 100 means no limit.
-    - `orders`: how many may be open. The default is enough for 50 a day, whose cash takes three weeks to come.
-      Small orders whose immediate payment waits for the provider may hold 20 times as many units.
+    - `orders`: how many may be open without a reservation. Above that, or above 9,900, the oldest expire early.
     - `emails_per_hour`: about these orders. Mail servers notice hundreds of unwanted ones a day.
     """
 

@@ -77,13 +77,13 @@ ORDER: Final = StateMachine(
     Transition(
         None, _OE.PLACE, _O.PENDING_PAYMENT,
         "products and cart are unchanged, stock is sufficient",
-        "stock moves from on hand to reserved; prices are fixed; the cart is ordered; "
+        "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is ordered; "
         "the job for expiry is written, or the payment that came with the order",
     ),
     Transition(
         _O.PENDING_PAYMENT, _OE.PAY, _O.CONFIRMED,
         "the authorised or captured amount is at least the total",
-        "stock moves from reserved to allocated; the job for expiry is deleted",
+        "stock moves from reserved, or from on hand, to allocated; the job for expiry is deleted",
     ),
     Transition(
         _O.PENDING_PAYMENT, _OE.EXPIRE, _O.EXPIRED,

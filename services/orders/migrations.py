@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import OrderState
 from services.orders.payments import old_refunds
 from services.orders.records.damage import report_damage
-from services.orders.records.orders import EVENTS, decode_event, order_key
+from services.orders.records.orders import EVENTS, Reservation, decode_event, decode_order, order_key
 from services.orders.records.products import STOCK, adjustments_of, on_hand_key, reserved_key, sku_in, total_key
+from services.orders.records.unpaid_counts import LONG_LINES_MAX, counts_of
 from services.shared.store.migrations import Conversion, Migration, Migrations
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges
@@ -71,17 +74,40 @@ async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conve
     return Conversion([put], [kvstore.unchanged(stored.key, stored.mod_revision)])
 
 
+_OLD_RESERVATION: Final = re.compile(rb'"reservation":"(small|large|minutes|days)"')
+
+
+def _has_old_reservation(record: kvstore.Record) -> bool:
+    return _OLD_RESERVATION.search(record.value.partition(b'"metadata":')[0]) is not None
+
+
+async def _to_reservation(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """2.0.0 had five kinds of reservation. Each order keeps its goods and its deadline, and those of days are counted
+    by product. Other code cannot decode an old kind, so it cannot change an order that is not counted yet."""
+    old = _OLD_RESERVATION.search(record.value)
+    assert old is not None
+    order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
+    if old[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
+        order = replace(order, reservation=Reservation.LONG)
+    counted = [kvstore.Add(key, units) for key, units in counts_of(order).items()]
+    # The comparison ends the batch: a transaction may write a count only once.
+    alone = [kvstore.unchanged(record.key, record.mod_revision)] if counted else []
+    return Conversion([kvstore.Put(record.key, encode(order)), *counted], alone)
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
-        1, "chargebacks become disputes (now part of 7)", b"orders/refund/", lambda _: False, old_refunds.to_grant
+        1, "chargebacks become disputes (now part of 9)", b"orders/refund/", lambda _: False, old_refunds.to_grant
     ),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
     Migration(2, "delete collected links and their jobs", b"orders/mail", _is_of_collected_links, _delete),
     Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_of_collected_links, _delete),
     Migration(4, "the stock counts all units in place of the allocated ones", STOCK, _is_old_stock, _to_total),
-    Migration(5, "open orders remember their release", EVENTS, _is_attended, _mark_released),
-    Migration(6, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
-    Migration(7, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
+    Migration(5, "reservations are short or long", b"orders/order/", _has_old_reservation, _to_reservation),
+    Migration(6, "delete the old counts of unpaid orders", b"orders/budget/count/", lambda _: True, _delete),
+    Migration(7, "open orders remember their release", EVENTS, _is_attended, _mark_released),
+    Migration(8, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
+    Migration(9, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
     report=report_damage,
 )

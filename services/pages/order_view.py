@@ -89,11 +89,6 @@ class OrderView(OrderPageBody, frozen=True):
         return payment.flow if payment is not None and payment.state is PaymentState.REQUIRES_ACTION else None
 
     @property
-    def waits_for_confirmation(self) -> bool:
-        """Whether the customer has to confirm the order by its email before transferring the money."""
-        return self.waiting_flow is PaymentFlow.TRANSFER and self.action("confirm_email") is not None
-
-    @property
     def progress(self) -> int:
         """How far the order is: 1 placed, 2 paid, 3 shipped, 4 delivered. 0 if it has ended early."""
         if self.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):

@@ -98,8 +98,8 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The payment provider is releasing the money that it holds."), {}
         case Step.PROCESS_PAYMENT:
             return N_("The payment provider is working on the payment. This usually takes a moment."), {}
-        case Step.TRANSFER if view.waits_for_confirmation:
-            return N_("The order is not confirmed by email yet. The goods are reserved until %(time)s."), until
+        case Step.TRANSFER | Step.PAY if order.is_unreserved:
+            return N_("The order is not paid yet, and its goods are not reserved. It is open until %(time)s."), until
         case Step.TRANSFER:
             return N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
         case Step.PAY if view.waiting_flow is PaymentFlow.TOKEN:

@@ -148,8 +148,8 @@ OWNER_EMAILS: Final = {
 }
 ALERTS: Final = {
     "unpaid_orders": N_(
-        "There were too many unpaid orders, so the shop refused further ones. Cancel those that look fake, or raise the"
-        " limits under “Setup”."
+        "Unpaid orders kept a customer from buying, or there were so many that some expired early. Cancel those that"
+        " look fake."
     ),
     "damaged_record": N_(
         "A stored record is damaged, so a list, an export or a figure may lack it. The service's log names the record."
@@ -187,6 +187,7 @@ JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),
     "expire": N_("End an unpaid order"),
+    "trim-unreserved": N_("End an unpaid order"),
     "failed-documents": N_("Issue an invoice or a credit note that has failed"),
     "hold-blocked": N_("Put the orders of a blocked customer on hold"),
     "old-parcels": N_("Mark old parcels as delivered"),
@@ -334,7 +335,7 @@ REFUSALS: Final = {
     "too_many_pieces": N_("One order cannot have this many units. Reduce the quantity."),
     "too_many_lines": N_("The cart is full. Order it, or remove a product."),
     "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
-    "unpaid_budget": N_("We cannot reserve so much without payment now. Pay in another way, or order less."),
+    "unpaid_budget": N_("Cash on delivery is not available for so many goods now. Pay in advance, or order less."),
     "email_not_verified": N_("For this way to pay, confirm your email in your account's settings, and order with it."),
     "mixed_currencies": N_("All products of a cart must have the same currency."),
     "cart_ordered": N_("This cart is ordered already. You find the order in your account."),

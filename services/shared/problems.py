@@ -87,7 +87,7 @@ PROBLEMS: dict[str, Kind] = {
     "insufficient_stock": Kind(409, "There is not enough stock"),
     "too_many_pieces": Kind(422, "The quantity is above the limit for one order"),
     "unpaid_limit": Kind(409, "Your unpaid orders have reached the limit of a product"),
-    "unpaid_budget": Kind(409, "The shop cannot reserve so much without payment now"),
+    "unpaid_budget": Kind(409, "The shop takes no more cash on delivery for these goods now"),
     "stock_changed": Kind(409, "The stock has changed since it was counted"),
     "stock_too_large": Kind(422, "The stock would be too large"),
     "mixed_currencies": Kind(422, "All products of an order must have the same currency"),

@@ -18,7 +18,7 @@ from services.contracts.orders import RefundLine
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import Alarm, recent_alerts
-from services.orders.records.orders import part_key
+from services.orders.records.orders import order_key, part_key
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.store import migrations
@@ -150,6 +150,25 @@ async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
         assert await paid.stock_of("mug") == (14, 4, 2)
+
+
+async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_product(paid: PaidShop) -> None:
+    store, kinds = paid.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
+    await paid.shop.stock(paid.staff, "mug", 10)
+    orders = [await paid.placed({"mug": 2}) for _ in kinds]
+    for one, kind in zip(orders, kinds, strict=True):
+        record = await store.get(order_key(one["id"]))
+        assert record is not None
+        await store.put(record.key, record.value.replace(b'"reservation":"paying"', b'"reservation":"%b"' % kind))
+    await store.put(b"orders/budget/count/days", b"4")
+    for _ in range(2):
+        await store.delete(MIGRATIONS.position_key)
+        await MIGRATIONS.run(store)
+        counts = [(one.key, one.value) async for one in store.scan(prefix=b"orders/") if b"/count/" in one.key]
+        assert counts == [(b"orders/unpaid/count/product/mug", b"4"), (b"orders/unpaid/count/shop", b"4")]
+    await paid.did(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
+    assert await paid.stock_of("mug") == (2, 8, 0)
+    assert not (await audit(store)).violations
 
 
 async def test_a_running_process_migrates_an_old_backup(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:

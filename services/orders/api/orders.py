@@ -103,12 +103,14 @@ _OF_PLACING: Final = (
 
 
 class CancelInput(RequestBody, frozen=True):
-    """Why the order is cancelled. Its units can be sold again, except those that staff name in `written_off`."""
+    """Why the order is cancelled. Its units can be sold again, except those that staff name in `written_off`. With
+    `if_unpaid`, it is refused if the order was paid meanwhile, and staff need no `If-Match`."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     reason: Text | None = None
     written_off: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
+    if_unpaid: bool = False
 
 
 class MetadataBody(RequestBody, frozen=True):
@@ -357,8 +359,11 @@ class OrderEndpoints:
         def cancel(draft: Draft) -> None:
             if is_in_doubt:  # the parcel may have left, and the customer would have both the goods and the money
                 raise Problem("order_in_doubt", "Try again later, or ask the shop to cancel it")
+            if body.if_unpaid and not draft.order.is_unpaid:
+                raise Problem("order_state", "This order is no longer unpaid: open it, and decide again")
             if draft.order.user_id != call.caller.user_id:
-                require_match(call.request)
+                if not body.if_unpaid:
+                    require_match(call.request)
                 draft.set(is_cancelled_by_shop=True)
             cancellation_rules.cancel(draft, body.reason or "", line_items(draft, body.written_off))
 

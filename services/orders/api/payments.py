@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import hmac
 import time
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 import kvstore
 from services.contracts import credit
@@ -36,7 +38,7 @@ from services.contracts.orders import (
     RefundLine,
 )
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.checkout.unpaid_budget import UnpaidBudget
+from services.orders.checkout.unpaid_budget import UnpaidBudget, reservation_for
 from services.orders.fulfilment.blocked_customers import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
@@ -47,6 +49,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
+from services.orders.records.unpaid_counts import DoesNotFit
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, visible
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
@@ -169,9 +172,11 @@ class PaymentEndpoints:
         results: PaymentResults,
         methods: PaymentMethods,
         budget: UnpaidBudget,
+        pay_within_ms: int,
     ) -> None:
         self._store = store
         self._budget = budget
+        self._pay_within_ms = pay_within_ms
         self._personal = personal_data(store, Service.ORDERS)
         self._methods = methods
         self._orders = orders
@@ -198,6 +203,7 @@ class PaymentEndpoints:
             "too_many_payments",
             "too_many_declines",
             "unpaid_budget",
+            "insufficient_stock",
             "email_not_verified",
             "payment_needs_account",
             "payment_method_unavailable",
@@ -216,32 +222,43 @@ class PaymentEndpoints:
         fails as `withdrawn`. So the customer is never charged twice. While a card is being charged, the same card is
         refused (`payment_in_progress`).
 
+        Another payment method may change `is_unreserved` and `expires_at` of the order, so read it again.
+
         With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
         customer can pay with the customer's store credit.
         """
         flow = self._methods.flow_of(body.provider)
         has_card = flow is not None and flow.takes_cards
-        limits, is_proved = None, False
-        if flow is not None and flow.is_by_hand:
-            order = (await self._orders.read_for(call.caller, id)).order
-            limits = await self._budget.limits(order, Reservation.DAYS)
-            is_proved = call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
+        reservation = reservation_for(flow)
+        is_long = reservation is Reservation.LONG
+        is_proved = is_long and (
+            call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
+        )
         network = await network_number(self._personal, client_address(call.request)) if has_card else 0
 
-        def pay(draft: Draft) -> Payment:
+        def pay(draft: Draft, limits: Mapping[bytes, int] | UnsetType | None) -> Payment:
             body.check_allowed(call.caller)
             method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
             if is_proved:
                 payment_rules.verify_email(draft)
-            if limits is not None and draft.order.reservation is not Reservation.DAYS:
-                draft.reserve(Reservation.DAYS, limits)
+            if draft.order.waits_unreserved or (is_long and draft.order.reservation is not Reservation.LONG):
+                if limits is UNSET:
+                    raise DoesNotFit
+                payment_rules.reserve(draft, reservation, limits, self._pay_within_ms)
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
         async def change() -> Response:
-            return await self._budget.with_alert(self._orders.change(call.command, call.caller, id, pay))
+            with suppress(DoesNotFit):  # a card usually needs no other reservation, and then no limits are read
+                return await self._orders.change(call.command, call.caller, id, pay, UNSET)
+            order = (await self._orders.read_for(call.caller, id)).order
+            with suppress(DoesNotFit):
+                limits = await self._budget.limits(order, flow)
+                return await self._orders.change(call.command, call.caller, id, pay, limits)
+            limits = await self._budget.limits(order, flow, may_fit=False)
+            return await self._orders.change(call.command, call.caller, id, pay, limits)
 
         def key_of(created: Response) -> bytes:
             return part_key("payment", id, int(created.location.rpartition("/")[2]))
@@ -259,7 +276,7 @@ class PaymentEndpoints:
     async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Response:
         """Confirm the email of an unpaid order
 
-        Until then, a bank transfer does not extend the time to pay, and the order gets only one email. This is not
+        Until then, the order cannot be paid by cash on delivery, and gets fewer emails. This is not
         needed if the contact is the verified email of the customer's account. Staff need no `code`.
         """
         is_right = hmac.compare_digest(body.code.encode(), (await confirmation_code(self._personal, id)).encode())
@@ -338,6 +355,8 @@ class PaymentEndpoints:
 
         The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
         the rest. Then mark the amount that is due.
+
+        An unreserved order takes its goods and its coupon now. If they are gone, it is cancelled, and refunded.
 
         If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets
         an open grant, which staff have to pay.

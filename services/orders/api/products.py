@@ -45,6 +45,7 @@ from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import Category, Price, Product, TaxClass, available_in, item_of, on_hand_key
+from services.orders.records.stock import alert_if_reserved
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
 from services.shared.api.etags import check_match, etag, tagged_response
 from services.shared.api.paging import Page
@@ -189,6 +190,8 @@ class ProductApi:
         if stored is None or not (is_staff or _is_for_sale(stored.product)):
             raise no_product(name)
         body = await self._body(stored.product, is_staff=is_staff, may_be_stale=_is_anonymous(call))
+        if not is_staff:
+            await alert_if_reserved(self._store, {one.sku: 1 for one in body.variants if one.available == 0})
         response = json_response(encode(body))
         response.headers["ETag"] = etag(stored.revision)
         return response

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
+import kvstore
 from services.contracts.carts import (
     CartBody,
     CartItemBody,
@@ -26,6 +27,7 @@ from services.orders.prices.calculation import Priced
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
 from services.orders.records.products import Item, available_in, decode_item, item_key, on_hand_key
+from services.orders.records.stock import alert_if_reserved
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of
@@ -49,7 +51,8 @@ class Quotes:
     """Prices carts, and goods that are in no cart. In all methods, an empty `country` is the shop's own, and `code` is
     that of a coupon or empty."""
 
-    def __init__(self, pricing: Pricing, limits: Limits) -> None:
+    def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
+        self._store = store
         self._pricing = pricing
         self._limits = limits
 
@@ -88,6 +91,8 @@ class Quotes:
         shopper: Shopper,
     ) -> QuoteBody:
         lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
+        short = {sku: one.quantity for sku, one in lines.items() if one.problem is LineProblem.INSUFFICIENT_STOCK}
+        await alert_if_reserved(self._store, short)
         # An order has its lines in the order of their SKUs, and that decides ties of rounding.
         goods = [(offers[sku].product, line.quantity) for sku, line in sorted(lines.items()) if line.total is not None]
         is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())

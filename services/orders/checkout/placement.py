@@ -14,7 +14,8 @@ It writes
 - the stock of each product: `Add(on_hand, -quantity, min=0)`. The quantities of one product are summed first. If there
   is too little stock, the store refuses the whole transaction. Products without stock tracking are skipped;
 - `Add(reserved, +quantity)` for each product, unless the order is paid immediately (`records/stock.py`);
-- the counters of unpaid orders. The store refuses the transaction if they exceed their limits (`unpaid_budget.py`);
+- the counts of long reservations. If they exceed their limits, the order is placed again without a reservation: it
+  only checks the stock, and takes neither goods nor coupon (`unpaid_budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
   includes a payment, the payment and its job replace the expiry job;
@@ -44,7 +45,7 @@ from services.contracts.currencies import amount_text
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
 from services.contracts.metadata import Metadata, merged_metadata
 from services.contracts.order_inputs import LineItemInput, PaymentInput
-from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, HoldReason, PaymentFlow, is_guest
+from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, HoldReason, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
@@ -58,14 +59,13 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
-from services.orders.checkout.unpaid_budget import UnpaidBudget
+from services.orders.checkout.unpaid_budget import UnpaidBudget, reservation_for
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, used_up
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
-    SMALL_UNITS,
     TOTAL_MAX,
     Order,
     OrderLine,
@@ -78,8 +78,9 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import take_coupon
 from services.orders.records.products import Currency, Item, reserved_key
+from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
-from services.orders.records.unpaid_counts import bounded, over_budget
+from services.orders.records.unpaid_counts import DoesNotFit
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
 from services.orders.rules.payment_rules import new_payment
@@ -181,10 +182,6 @@ class RequestedLines(Struct, frozen=True):
         return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
 
 
-class _OverEstimate(Exception):
-    """The order exceeds the estimate of its limit. Nothing is stored, and it is tried again with the exact limit."""
-
-
 class OrderPlacement:
     """Places orders. One per process."""
 
@@ -223,26 +220,22 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`, `unpaid_budget`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
-        return await self._budget.with_alert(self._place(command, buyer, given, caller))
-
-    async def _place(
-        self, command: IdempotentRequest, buyer: Shopper, given: OrderInput, caller: Caller | None
-    ) -> Response:
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         personal = _personal_part(given)
         is_proved = not self._has_emails or is_own_mailbox(caller, personal)
-        is_first, may_estimate, user_id = True, True, buyer.user_id
+        is_first, may_fit, user_id = True, True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
+        wanted: dict[str, int] = {}
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             # `found` is empty at the first attempt. After a failed comparison, it has the read of `erased_key`: if that
             # finds a record, the account is erased. Otherwise something else has changed, so read it again.
-            nonlocal is_first, products, given, terms
+            nonlocal is_first, products, given, terms, wanted
             if found and found[0].records:
                 raise session_ended()
             if found:
@@ -271,22 +264,29 @@ class OrderPlacement:
                 unchanged += map(kvstore.absent, blocks)
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
                 unchanged.append(await self._customer_limits.check(order, limited))
-            if is_estimate := may_estimate and order.reservation is Reservation.PAYING:
-                limits = await self._budget.estimated_limits(order)
-            else:
-                limits = await self._budget.limits(order, order.reservation) if order.reservation else {}
+            flow = None if payment is None else payment.flow
+            limits = await self._budget.limits(order, flow, may_fit=may_fit) if order.total else {}
+            wanted = order.units
+            if limits is None:
+                order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
             # The response has the metadata in clear, which saves a read. That response is not stored.
             sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
-            created = creation(sealed, ship_to, payment)
-            return self._attempt(created, requested, products, order, unchanged, terms, limits, is_estimate)
+            created = creation(sealed, ship_to, payment, limits)
+            if order.reservation is Reservation.LONG or (order.reservation and payment is None):
+                created += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
+            return self._attempt(created, requested, products, order, unchanged, terms, limits or {})
 
-        with suppress(_OverEstimate):
+        try:
+            with suppress(DoesNotFit):
+                return await command.run(self._store, prepare, self._first_response)
+            may_fit = False
             return await command.run(self._store, prepare, self._first_response)
-        may_estimate = False
-        return await command.run(self._store, prepare, self._first_response)
+        except Problem as problem:
+            await alert_if_reserved(self._store, wanted if problem.code == "insufficient_stock" else {})
+            raise
 
     async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
         """Return the original response body of a placed order, for a retry."""
@@ -348,13 +348,10 @@ class OrderPlacement:
             raise _total_changed(order, "expected_currency")
         how, is_mailed = given.payment, self._has_emails and given.contact is not UNSET
         if how is UNSET or not order.total:
-            reservation = Reservation.MINUTES if order.total else None
+            reservation = Reservation.PAYING if order.total else None
             return products, replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation), None
         method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
-        reservation = Reservation.DAYS if method.flow.is_by_hand else Reservation.PAYING
-        if method.flow in (PaymentFlow.REDIRECT, PaymentFlow.QR) and order.units > SMALL_UNITS:
-            reservation = Reservation.LARGE  # better to refuse now than to open a payment page that expires at once
-        order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation)
+        order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation_for(method.flow))
         payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
         return products, order, payment
 
@@ -436,7 +433,6 @@ class OrderPlacement:
         unchanged: Sequence[kvstore.Compare],
         terms: Terms,
         limits: Mapping[bytes, int],
-        is_estimate: bool,
     ) -> Attempt:
         """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
         the cart have changed, if another order has the same id, or if the account is erased."""
@@ -444,28 +440,24 @@ class OrderPlacement:
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
         compare += [stored.unchanged for stored in products]
         success: list[kvstore.Operation] = [
-            kvstore.Add(stored.on_hand_key, -line.quantity, 0)
+            kvstore.Add(stored.on_hand_key, 0, line.quantity)
+            if order.is_unreserved
+            else kvstore.Add(stored.on_hand_key, -line.quantity, 0)
             for stored, line in zip(products, order.lines, strict=True)
             if line.is_counted
         ]
-        if terms.offer is not None:
+        if terms.offer is not None and not order.is_unreserved:
             success += take_coupon(order, terms.offer.coupon.limit)
-        if order.reservation not in (None, Reservation.PAYING):
-            success += [kvstore.Add(reserved_key(line.sku), line.quantity) for line in order.lines if line.is_counted]
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
             success += cart_operations(ordered(requested.cart, order.id))
-        if limits:
-            success = bounded(success, limits)
 
         def refused(refusal: kvstore.Refused) -> Problem:
             if refusal.code != "out_of_range":
                 raise refusal
             if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
-                if is_estimate:
-                    raise _OverEstimate
-                return over_budget()
+                raise DoesNotFit
             counted = [line for line in order.lines if line.is_counted]
             if (position := refusal.operation[0]) >= len(counted):
                 return used_up(by_customer=position > len(counted))

@@ -1,71 +1,52 @@
-"""The budget for unpaid orders limits how much stock they can reserve. It prevents inventory hoarding.
+"""Limits what unpaid orders reserve. It does not limit who may order, because accounts and addresses cost nothing.
 
-An attacker can get any number of accounts, emails and IP addresses, so the limit applies to all unpaid orders together.
-
-| `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
+| `Order.reservation` | the order | it fits if |
 |---|---|---|
-| `paying` | came with an immediate payment, such as a card | see below. It lasts for `PAYING_MS` |
-| `small` | the same, has up to `SMALL_UNITS`, and waits for the customer | any amount, for the rest of that time |
-| `large` | the same, has over `SMALL_UNITS`, and waits for the customer | half of what the next two leave |
-| `minutes` | came without a payment, or its payment did not succeed | half |
-| `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
+| `paying`: for minutes | has no payment yet, or one at a provider | it takes at most half of the shop's stock |
+| `long`: for days | is paid by transfer or cash on delivery | all such orders stay within `Budget.stock_percent` |
 
-Example: a shop has 600 units, and `stock_percent` is 25. Orders by transfer may hold 150 of them. A further one is
-refused, and the owner gets an alert. An order by card is still taken. If its card is declined, it must fit into the
-300 units for `minutes`. If it does not fit, it expires at once.
+An order that does not fit is accepted without a reservation (`Order.is_unreserved`). It takes its goods and its coupon
+when it is paid, or is cancelled and refunded if they are gone (`payment_rules.confirm`). Only cash on delivery is
+refused instead, because it ships before it is paid.
 
-Orders that are `paying` have two counts of their own, so neither the other rows nor the other size can use them up.
-They have no limit for each product, which would cost every sale an operation for each line.
-- Small orders may hold `SMALL_UNITS` for each of `Budget.orders`. In a flash sale, that may be all the stock.
-- A larger one is taken while the other large ones hold at most half of the shop's stock. Its own units do not count
-  yet, because a paying customer may buy everything.
-
-Orders that are `small` are in no count. A stranger can leave payment pages open, and would use up any limit. That would
-close the whole shop, whereas now it holds only the goods of these orders.
-
-The limits are bounds on `Add`, so the store checks them in the order's transaction (`records/unpaid_counts.py`).
-`emails/budget.py` has the limit on emails.
+The limits of long reservations are bounds on `Add`, so the store checks them in the order's transaction
+(`records/unpaid_counts.py`). `emails/budget.py` has the limit on emails.
 """
 
 from __future__ import annotations
 
-import asyncio
+import math
 import time
-from collections.abc import Awaitable
-from typing import Final, TypeVar
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 import msgspec
 from msgspec.structs import asdict
 
 import kvstore
 from kvstore import JobRun
+from services.contracts.orders import PaymentFlow
 from services.contracts.shop import Budget
 from services.orders.order.order_store import OrderStore
+from services.orders.records import unpaid_counts as counts
 from services.orders.records.alerts import Alarm, raise_alert
-from services.orders.records.damage import readable
-from services.orders.records.orders import SMALL_UNITS, Order, Reservation
+from services.orders.records.damage import readable, report_damage
+from services.orders.records.orders import Order, Reservation, order_key
 from services.orders.records.products import ITEMS, decode_item, on_hand_key, reserved_key
-from services.orders.records.stock import units_in_flight
-from services.orders.records.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, paying_key, units_key
+from services.orders.records.restores import read_restore
+from services.orders.records.stock import read_numbers, units_in_flight
 from services.orders.rules import cancellation_rules
-from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import read_values
+from services.shared.store.sealing import DAMAGED
 
 BUDGET_KEY: Final = b"orders/budget/settings"
-
-# So many units always fit. Otherwise nobody could buy the last glasses of a set, or anything in a very small shop.
-_UNITS_MIN: Final = {Reservation.MINUTES: SMALL_UNITS, Reservation.DAYS: 10}
-_MINUTES_PERCENT: Final = 50
-_PAGE: Final = 500  # items. Their two numbers fit into one transaction
-# The sum of the stock is used this long for each item. Reading it takes under a hundredth of that time.
-_SUM_LASTS_S: Final = 0.005
-# Sales use an estimate this long, so they need no read. An admin can wait that long for a lower limit to take effect.
-_ESTIMATE_LASTS_S: Final = 10.0
-_decode_number: Final = msgspec.json.Decoder(int).decode
-
-T = TypeVar("T")
+FEW_UNITS: Final = 5  # of one product fit into any share. Otherwise nobody could reserve the last glasses of a set
+_SAMPLE: Final = 100  # items whose stock is a lower bound of the shop's, so that no checkout reads the whole catalogue
+_KNOWN_FOR_S: Final = 10.0  # sales reuse that bound this long, so they need no read
+_LISTED_MAX: Final = 10_000  # unreserved orders that a job looks at: one page of the store
+_TRIMMED_MAX: Final = 100  # orders that one job expires
 
 
 class StoredBudget(Budget, frozen=True, tag_field="v", tag=1):
@@ -76,140 +57,86 @@ def budget_in(record: kvstore.Record | None) -> Budget:
     return Budget() if record is None else Budget(**asdict(msgspec.json.decode(record.value, type=StoredBudget)))
 
 
+def reservation_for(flow: PaymentFlow | None) -> Reservation:
+    """Return the reservation that an order with this payment, or without one, asks for."""
+    return Reservation.LONG if flow is not None and flow.is_by_hand else Reservation.PAYING
+
+
 class UnpaidBudget:
-    """Keeps unpaid orders within the budget. One per process."""
+    """Decides which orders get a reservation. One per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._orders = OrderStore(store)
-        self._estimate = Budget(), 0  # the settings, and units that the shop has at least
-        self._estimate_until_s = 0.0
-        self._estimating = asyncio.Lock()
-        self._stock = 0
-        self._stock_until_s = 0.0
-        self._summing = asyncio.Lock()
+        self._fitting_units, self._fitting_until_s = 0.0, 0.0
 
-    async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
-        """Return the limits that must hold after an order gets this reservation, by key. Raises `KvError`."""
-        skus, own = [line.sku for line in order.lines if line.is_counted], units_in_flight(order)
-        settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
-        budget = budget_in(settings)
-        stocks = [stock + own.get(sku, 0) for sku, stock in zip(skus, _stocks(numbers), strict=True)]
-        if reservation is Reservation.PAYING:
-            self._estimate = budget, await self._stock_of_shop() if order.units > SMALL_UNITS else self._estimate[1]
-            return _limit_of_paying(order.units, *self._estimate)
-        if reservation is Reservation.LARGE:
-            return await self._limit_of_large(sum(stocks)) if budget.stock_percent < 100 else {}
-        limits = {ORDERS_KEY: budget.orders}
-        if _percent(budget, reservation) == 100:
-            return limits
+    async def limits(self, order: Order, flow: PaymentFlow | None, *, may_fit: bool = True) -> dict[bytes, int] | None:
+        """Return the bounds under which an order gets its reservation, by key, or None if it gets none. `may_fit` is
+        false if the store has refused these bounds. Raises `KvError`, and `Problem` `unpaid_budget`."""
+        if reservation_for(flow) is Reservation.PAYING:
+            return {} if await self._fits_briefly(order.units) else None
+        if may_fit and len(order.units) <= counts.LONG_LINES_MAX:
+            return await self._long_limits(order, flow)
+        if flow is not PaymentFlow.ON_DELIVERY:
+            return None
+        await raise_alert(self._store, Alarm.UNPAID_ORDERS)
+        raise Problem("unpaid_budget", "Too many goods wait for cash on delivery: order fewer, or pay in advance")
+
+    async def _fits_briefly(self, units: Mapping[str, int]) -> bool:
+        wanted = sum(units.values())
+        if len(units) <= 1 and wanted <= FEW_UNITS:
+            return True
+        if wanted > self._fitting_units or time.monotonic() >= self._fitting_until_s:
+            percent = max(50, budget_in(await self._store.get(BUDGET_KEY)).stock_percent)
+            stocks = (await self._stocks(units))[0] if percent < 100 else {}
+            self._fitting_units = sum(stocks.values()) * percent // 100 if percent < 100 else math.inf
+            self._fitting_until_s = time.monotonic() + _KNOWN_FOR_S
+        return wanted <= self._fitting_units
+
+    async def _long_limits(self, order: Order, flow: PaymentFlow | None) -> dict[bytes, int]:
+        percent, units = budget_in(await self._store.get(BUDGET_KEY)).stock_percent, order.units
+        if percent == 100:
+            return {}
+        stocks, is_whole_shop = await self._stocks(units)
+        stocks |= {sku: stocks[sku] + quantity for sku, quantity in units_in_flight(order).items()}
+        limits = {counts.product_count_key(sku): stocks[sku] * percent // 100 for sku in units}
+        held = await read_numbers(self._store, list(units), counts.product_count_key)
+        # In a large shop, the sample is far too low. But the shares of the products add up to that of the shop, so only
+        # an order that relies on `FEW_UNITS` needs the shop's limit there.
+        if is_whole_shop or any(held[sku][0] + units[sku] > limits[counts.product_count_key(sku)] for sku in units):
+            limits = {key: max(FEW_UNITS, share) for key, share in limits.items()}
+            few = FEW_UNITS if len(units) == 1 or flow is PaymentFlow.ON_DELIVERY else 0
+            limits[counts.SHOP_COUNT_KEY] = max(few, sum(stocks.values()) * percent // 100)
         if order.coupon_max:
-            limits[coupon_count_key(order.quote.coupon)] = (order.coupon_max + 1) // 2
-        if skus:
-            of_shop = _share(budget, reservation, max(sum(stocks), await self._stock_of_shop()))
-            for sku, stock, reserved in zip(skus, stocks, numbers[1::2], strict=True):
-                share = _share(budget, reservation, stock)
-                if reserved is None or int(reserved.value) <= share:
-                    limits[reserved_key(sku)] = share
-                else:
-                    # In a flash sale, these units belong to customers who are paying. A transaction has no room for a
-                    # further count of each product. But the product's share holds if all such orders together fit it.
-                    of_shop = min(of_shop, share)
-            limits[units_key(reservation)] = of_shop
+            limits[counts.coupon_count_key(order.quote.coupon)] = (order.coupon_max + 1) // 2
         return limits
 
-    async def estimated_limits(self, order: Order) -> dict[bytes, int]:
-        """Return the `limits` of an order that is `paying`, usually without a read. They may be too low, because the
-        stock of one order's products stands for that of the shop. Raises `KvError`."""
-        if time.monotonic() >= self._estimate_until_s:
-            async with self._estimating:
-                if time.monotonic() >= self._estimate_until_s:
-                    skus = [line.sku for line in order.lines if line.is_counted]
-                    settings, *numbers = await self._store.get_many([BUDGET_KEY, *_stock_keys(skus)])
-                    self._estimate = budget_in(settings), sum(await readable(self._store, numbers, _decode_number))
-                    self._estimate_until_s = time.monotonic() + _ESTIMATE_LASTS_S
-        return _limit_of_paying(order.units, *self._estimate)
+    async def _stocks(self, skus: Iterable[str]) -> tuple[dict[str, int], bool]:
+        """Return the unsold units of these SKUs and of a sample of those for sale, and whether there are no others."""
+        page = await self._store.range(prefix=ITEMS, limit=_SAMPLE)
+        items = await readable(self._store, page.records, decode_item)
+        stocks: dict[str, int] = {}
+        for group in (list(skus), [item.sku for item in items if item.is_active and item.is_counted]):
+            numbers = await read_numbers(self._store, group, on_hand_key, reserved_key, counts.product_count_key)
+            stocks |= {sku: on_hand + max(reserved, long) for sku, (on_hand, reserved, long) in numbers.items()}
+        return stocks, not page.more
 
-    async def _limit_of_large(self, own_stock: int) -> dict[bytes, int]:
-        """An attacker can leave a payment page open. But these orders have a count of their own, so that other unpaid
-        orders cannot use their share up. A paying customer may buy all units of a product."""
-        held = await read_values(self._store, map(units_key, (Reservation.MINUTES, Reservation.DAYS)), int)
-        return {units_key(Reservation.LARGE): max(0, max(own_stock, await self._stock_of_shop()) - sum(held)) // 2}
 
-    async def with_alert(self, command: Awaitable[T]) -> T:
-        """Return the result of a command. If the budget refuses it, also tell the owner."""
+async def trim_unreserved(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+    """The handler of `TRIM_JOB`: expire the unreserved orders above `Budget.orders`. Each time it takes the oldest
+    order of the customer who has the most, so a flood expires its own orders first."""
+    allowed = min(_LISTED_MAX - _TRIMMED_MAX, budget_in(await store.get(BUDGET_KEY)).orders)
+    page, restore = await store.range(prefix=counts.UNRESERVED, limit=_LISTED_MAX), await read_restore(store)
+    by_customer: defaultdict[bytes, list[int]] = defaultdict(list)
+    for record in page.records:
+        if not restore.doubts(order_id := int(record.key.removeprefix(counts.UNRESERVED))):  # it may have been paid
+            by_customer[record.value].append(order_id)
+    ranked = sorted((place - len(ids), one) for ids in by_customer.values() for place, one in enumerate(ids))
+    excess = ranked[: max(0, len(ranked) - allowed)]
+    for _, order_id in excess[:_TRIMMED_MAX]:
         try:
-            return await command
-        except Problem as problem:
-            if problem.code == over_budget().code:
-                await raise_alert(self._store, Alarm.UNPAID_ORDERS)
-            raise
-
-    async def do_expiry(self, run: JobRun) -> None:
-        """Let an order expire if its payment deadline has passed. If it `is_paying`, count it in the budget. If it does
-        not fit, it expires now."""
-        found = await self._orders.read(order_id := int(run.job.subject))
-        if found is None or not found.order.is_paying or now_ms() >= found.order.expires_ms:
-            await self._orders.finish(run, order_id, cancellation_rules.expire, found)
-            return
-        order = found.order
-        is_large = order.reservation is Reservation.PAYING and order.live_payment and order.units > SMALL_UNITS
-        reservation = Reservation.LARGE if is_large else Reservation.MINUTES
-        limits = await self.limits(order, reservation)
-
-        def count(draft: Draft) -> None:
-            if draft.order.is_paying:
-                draft.reserve(reservation, limits)
-            cancellation_rules.expire(draft)
-
-        def end(draft: Draft) -> None:
-            if draft.order.is_paying:
-                draft.set(expires_ms=draft.now_ms)
-            cancellation_rules.expire(draft)
-
-        try:
-            await self._orders.finish(run, order_id, count, found)
-        except kvstore.Refused as refused:
-            if refused.code != "out_of_range":
-                raise
-            await raise_alert(self._store, Alarm.UNPAID_ORDERS)
-            await self._orders.finish(run, order_id, end, found)
-
-    async def _stock_of_shop(self) -> int:
-        """Return the units in the counters `on_hand` and `reserved`, of all products that are for sale."""
-        if self._stock and self._summing.locked():
-            return self._stock  # in a large catalogue, the new sum takes seconds
-        async with self._summing:
-            if time.monotonic() >= self._stock_until_s:
-                items = await readable(self._store, [one async for one in self._store.scan(prefix=ITEMS)], decode_item)
-                skus, units = [item.sku for item in items if item.is_active and item.is_counted], 0
-                for at in range(0, len(skus), _PAGE):
-                    numbers = await self._store.get_many(_stock_keys(skus[at : at + _PAGE]))
-                    units += sum(await readable(self._store, numbers, _decode_number))
-                self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
-        return self._stock
-
-
-def _limit_of_paying(units: int, budget: Budget, stock_of_shop: int) -> dict[bytes, int]:
-    if not units or budget.stock_percent == 100:
-        return {}
-    return {paying_key(units): stock_of_shop // 2 + units if units > SMALL_UNITS else budget.orders * SMALL_UNITS}
-
-
-def _percent(budget: Budget, reservation: Reservation) -> int:
-    return max(budget.stock_percent, _MINUTES_PERCENT if reservation is Reservation.MINUTES else 0)
-
-
-def _share(budget: Budget, reservation: Reservation, stock: int) -> int:
-    """Return the units of `stock` that orders with this reservation may hold."""
-    return max(_UNITS_MIN[reservation], stock * _percent(budget, reservation) // 100)
-
-
-def _stock_keys(skus: list[str]) -> list[bytes]:
-    return [key_of(sku) for sku in skus for key_of in (on_hand_key, reserved_key)]
-
-
-def _stocks(records: list[kvstore.Record | None]) -> list[int]:
-    """Return the units of each product, from the records of `_stock_keys`."""
-    numbers = [int(record.value) if record else 0 for record in records]
-    return [on_hand + reserved for on_hand, reserved in zip(numbers[::2], numbers[1::2], strict=True)]
+            await orders.apply(order_id, cancellation_rules.expire_early)
+        except DAMAGED:
+            await report_damage(store, order_key(order_id))
+    if excess:
+        await raise_alert(store, Alarm.UNPAID_ORDERS)
+    await run.finish(success=[counts.trim_job(now_ms())] if len(excess) > _TRIMMED_MAX else [])

@@ -148,8 +148,8 @@ class OrderEmails:
         if has_ended or is_outdated(found, notice):
             return []
         # Only the first attempt counts. Otherwise a mail server that is down would use the budget up. And a message of
-        # staff is not the work of a stranger.
-        is_free = job.attempt or "message" in job.arguments or not is_counted(order, kind)
+        # staff to a verified address is not the work of a stranger.
+        is_free = job.attempt or ("message" in job.arguments and order.is_proved) or not is_counted(order, kind)
         if not (is_free or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
             later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})

@@ -62,7 +62,9 @@ _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # The values of each template, to try it.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
-    OrderEmail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
+    OrderEmail.PAYMENT_DUE: {
+        **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
+    },
     OrderEmail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
     OrderEmail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
     OrderEmail.SHIPPED: {
@@ -72,7 +74,9 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.LINES_CANCELLED: {
         **_OF_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
     },
-    OrderEmail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
+    OrderEmail.CANCELLED: {
+        **_OF_ORDER, "has_paid": False, "is_disputed": False, "is_sold_out": False, "message": _MESSAGE,
+    },
     OrderEmail.EXPIRED: {**_OF_ORDER, "has_paid": False},
     OrderEmail.NEW_LINK: _OF_ORDER,
     OrderEmail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
@@ -141,9 +145,10 @@ def values_of(
     match kind:
         case OrderEmail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
-            values["needs_confirmation"] = order.waits_for_confirmation
+            values["needs_confirmation"] = False  # templates that were written for 2.0.0 still use it
         case OrderEmail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
+            values["is_unreserved"] = order.is_unreserved
         case OrderEmail.SHIPPED:
             parcel = found.shipments[number]
             values |= {"parcel": goods(parcel.lines), "carrier": parcel.carrier, "tracking": parcel.tracking}
@@ -157,6 +162,8 @@ def values_of(
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
         case OrderEmail.CANCELLED:
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+            has_money_come = any(one.authorised for one in found.payments.values())
+            values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and has_money_come
         case OrderEmail.EXPIRED:
             values["has_paid"] = order.captured > 0
         case OrderEmail.RETURN:

@@ -18,6 +18,7 @@ be read and changed.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Concatenate, Final, ParamSpec
 
 from msgspec.structs import replace
@@ -37,9 +38,9 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.prices import USES
-from services.orders.records.products import on_hand_key
-from services.orders.records.unpaid_counts import over_budget
+from services.orders.records.prices import USES, coupon_key, customer_uses_key, decode_coupon, uses_key
+from services.orders.records.products import decode_item, item_key, on_hand_key
+from services.orders.records.unpaid_counts import DoesNotFit
 from services.orders.rules import staff_rights
 from services.orders.rules.bodies import order_body, part_body, visible
 from services.orders.rules.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
@@ -63,6 +64,10 @@ Arguments = ParamSpec("Arguments")
 Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[bool]]
 
 
+class _Outbid(Exception):
+    """Another order has taken the goods or the coupon of an unreserved order since they were read."""
+
+
 class OrderStore:
     """Reads and changes orders. One per process."""
 
@@ -79,7 +84,23 @@ class OrderStore:
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
         if others := other_parts(order):
             parts.update(zip(others, await self._read_all(list(others.values()), result.revision), strict=True))
-        return full_order(order, found[0].mod_revision, parts, address[0].value if address else b"")
+        full = full_order(order, found[0].mod_revision, parts, address[0].value if address else b"")
+        return await self._with_supply(full) if order.waits_unreserved else full
+
+    async def _with_supply(self, found: FullOrder) -> FullOrder:
+        """Return an unreserved order with the present state of its goods and its coupon."""
+        order, code = found.order, found.order.quote.coupon
+        keys = [key_of(line.sku) for line in order.lines for key_of in (item_key, on_hand_key)]
+        keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
+        values = {one.key: one.value for one in await self._store.get_many(keys) if one is not None}
+        limit = decode_coupon(values[coupon_key(code)]).limit if code else 0
+        uses = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
+        is_sold_out = (
+            any(int(values.get(on_hand_key(sku), 0)) < units for sku, units in order.units.items())
+            or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines)
+            or any(0 < most <= int(values.get(key, 0)) for key, most in uses.items())
+        )
+        return replace(found, is_sold_out=is_sold_out, coupon_max=limit)
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
         """Return the records under each prefix at a revision."""
@@ -131,7 +152,8 @@ class OrderStore:
         """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
         draft, or refuses with `Problem`. If it returns a part of the order, that is the response, otherwise the order.
         Raises `Problem`, also `not_found` as `read_for` does, `forbidden` by `staff_rights.py`, and
-        `precondition_failed` if the request's `If-Match` names an older version of the order."""
+        `precondition_failed` if the request's `If-Match` names an older version of the order. Raises `DoesNotFit` if
+        the store refuses `Draft.limits`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
@@ -149,12 +171,18 @@ class OrderStore:
             operations = draft.operations()
 
             def refused(refusal: kvstore.Refused) -> Problem:
-                return _short_of(refusal, operations, draft)
+                problem = _short_of(refusal, operations, draft)
+                if found.order.waits_unreserved:
+                    raise _Outbid
+                return problem
 
             change = NO_CHANGE if command.staff is None else _change_of(found, draft, is_flagged=is_flagged)
             return Attempt(response, [draft.unchanged], operations, refused=refused, change=change)
 
-        return await command.run(self._store, prepare)
+        for _ in range(ATTEMPTS_MAX):
+            with suppress(_Outbid):
+                return await command.run(self._store, prepare)
+        raise Problem("contended", "Other orders kept changing the stock. This request changed nothing: try again")
 
     async def apply(
         self,
@@ -173,7 +201,7 @@ class OrderStore:
             tracing.join(found.order.trace)
             draft = Draft(found, now_ms())
             decide(draft)
-            if await (write or self._write)([draft.unchanged], draft.operations()):
+            if await commit(write or self._write, found, draft):
                 return True
         raise Again("contended", _PAUSE_S)
 
@@ -187,6 +215,16 @@ class OrderStore:
 
     async def _write(self, compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
         return (await self._store.txn(compare, success)).succeeded
+
+
+async def commit(write: Write, found: FullOrder, draft: Draft) -> bool:
+    """Write a draft of `found`. Return False if the order has changed, or was unreserved and has lost a race."""
+    try:
+        return await write([draft.unchanged], draft.operations())
+    except kvstore.Refused as refusal:
+        if not (found.order.waits_unreserved and refusal.code == "out_of_range"):
+            raise
+        return False
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
@@ -214,12 +252,12 @@ def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
 
 
 def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
-    """Return the `Problem` for a transaction that the store refused for lack of stock, or because of the budget for
-    unpaid orders. Raises `refusal` if the reason is another one."""
+    """Return the `Problem` for a transaction that the store refused for lack of stock or of a coupon. Raises
+    `DoesNotFit`, or `refusal` if the reason is another one."""
     if refusal.code == "out_of_range":
         refused = operations[refusal.operation[0]]
         if isinstance(refused, kvstore.Add) and refused.key in draft.limits:
-            return over_budget()
+            raise DoesNotFit
         if isinstance(refused, kvstore.Add) and refused.key.startswith(USES):
             return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or send the money back")
         for line in draft.order.lines:

@@ -31,8 +31,8 @@ from kvstore import Again, Job, JobRun, Park
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
-from services.orders.checkout.unpaid_budget import UnpaidBudget
-from services.orders.order.order_store import OrderStore
+from services.orders.checkout.unpaid_budget import trim_unreserved
+from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
@@ -62,7 +62,8 @@ from services.orders.providers.provider import (
 from services.orders.providers.rate_limit import Pace
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
-from services.orders.rules import payment_rules, reconciliation_rules, refund_rules
+from services.orders.records.unpaid_counts import TRIM_JOB
+from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
     PAYMENT_JOB,
@@ -108,7 +109,6 @@ class PaymentJobs:
     def __init__(self, store: kvstore.Client, providers: Sequence[Provider], share: Callable[[], float]) -> None:
         self._store = store
         self._orders = OrderStore(store)
-        self._budget = UnpaidBudget(store)
         self._providers = by_name(providers)
         self._paces = {name: Pace(one.method.calls_per_s, share) for name, one in self._providers.items()}
         self._inbox = Inbox(store)
@@ -117,6 +117,7 @@ class PaymentJobs:
             PAYMENT_JOB: self.do_payment,
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
+            TRIM_JOB: partial(trim_unreserved, store, self._orders),
             RECONCILE_JOB: partial(reconcile_page, store),
             CHANGES_JOB: self.do_changes,
             UNKNOWN_PAYMENT_JOB: unknown.look_up,
@@ -137,7 +138,7 @@ class PaymentJobs:
     async def do_expiry(self, run: JobRun) -> None:
         """Let an order expire."""
         if not await self._waits_for_admin(run, int(run.job.subject)):
-            await self._budget.do_expiry(run)
+            await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
     async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
         """Postpone a job that could expire or cancel an unpaid order, if a restore may have lost its payment. Return
@@ -225,7 +226,7 @@ class PaymentJobs:
                 refund_rules.refund_failed(draft, number, code)
             if charge is not None and not failures:  # the charge may be older than a failure. Another job reads it anew
                 reconciliation_rules.reconcile(draft, attempt, charge)
-            if await run.finish([draft.unchanged], draft.operations()):
+            if await commit(run.finish, found, draft):
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 

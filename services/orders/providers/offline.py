@@ -8,7 +8,7 @@ payment as paid (`payment_rules.mark_paid`), and a grant stays open until they h
 |---|---|
 | BANK_TRANSFER_INSTRUCTIONS | the shop's bank account, as customers read it. Required |
 | BANK_TRANSFER_DAYS | how many days a customer has to pay |
-| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the largest total, in minor units |
+| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the largest total, in minor units of the shop's currency |
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 
 import aiohttp
 
+from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.orders import PaymentFlow
 from services.orders.providers.provider import (
     AMOUNT_MAX,
@@ -44,8 +45,21 @@ from services.shared.serving.serve import CannotServe
 
 TRANSFER_DAYS: Final = 7  # a transfer takes up to three working days, and staff have to see it
 _TRANSFER_DAYS_MAX: Final = 60  # the goods stay reserved in this time
-TRANSFER_MAX: Final = 500_000  # one stranger must not keep all valuable goods for a week
-CASH_MAX: Final = 50_000  # such an order takes its goods out of the stock before anything is paid
+# Cash on delivery ships before anything is paid, so it has a default maximum: 500 units of the currency, times this
+# factor. That gives the order of magnitude of 500 euros.
+_CASH_FACTORS: Final = {
+    5: "AED BRL CNY DKK HKD ILS MYR PEN PLN QAR RON SAR",
+    10: "CZK GHS MAD MDL MXN NOK SEK ZAR",
+    50: "DOP EGP MKD MUR PHP THB TRY TWD UAH UYU",
+    100: "ALL BDT DZD ETB INR ISK JMD JPY KES NPR RSD RUB",
+    500: "AMD CRC HUF KZT LKR PKR XAF XOF",
+    1000: "ARS CLP IQD KRW MMK NGN RWF",
+    5000: "COP KHR MNT PYG TZS UGX",
+    20_000: "IDR LAK UZS VND",
+}
+_CASH_MAX: Final = {code: 500 * 10**digits for code, digits in MINOR_DIGITS.items()} | {
+    code: 500 * factor * 10 ** MINOR_DIGITS[code] for factor, codes in _CASH_FACTORS.items() for code in codes.split()
+}
 _INSTRUCTIONS_CHARS_MAX: Final = 1000  # they are copied into each payment that waits
 _DAY_MS: Final = 24 * 3_600_000
 
@@ -72,7 +86,7 @@ class _ByHand:
 class BankTransfer(_ByHand):
     """The customer gets `instructions`, and has `days` to transfer the money: at most `most` minor units."""
 
-    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = TRANSFER_MAX) -> None:
+    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = AMOUNT_MAX) -> None:
         self._instructions = instructions
         self.method = Method(
             name="bank_transfer",
@@ -93,15 +107,16 @@ class BankTransfer(_ByHand):
 
 
 class CashOnDelivery(_ByHand):
-    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units."""
+    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units. With 0,
+    the maximum depends on the currency."""
 
-    def __init__(self, most: int = CASH_MAX) -> None:
+    def __init__(self, most: int = 0) -> None:
         self.method = Method(
             name="cash_on_delivery",
             title="Cash on delivery",
             flow=PaymentFlow.ON_DELIVERY,
             abilities=frozenset({Ability.CAPTURE_LATER}),
-            most={"": most},
+            most={"": most} if most else _CASH_MAX,
             keys_kept_ms=_DAY_MS,
         )
 
@@ -118,16 +133,17 @@ def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
             f"Set BANK_TRANSFER_INSTRUCTIONS to your bank account, in at most {_INSTRUCTIONS_CHARS_MAX} characters",
         )
     days = _number("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
-    return BankTransfer(instructions, days, _number("BANK_TRANSFER_MAX", TRANSFER_MAX, AMOUNT_MAX))
+    return BankTransfer(instructions, days, _number("BANK_TRANSFER_MAX", AMOUNT_MAX, AMOUNT_MAX))
 
 
 def open_cash_on_delivery(_: aiohttp.ClientSession) -> CashOnDelivery:
     """Return the adapter with the settings of the environment. Raises `CannotServe`."""
-    return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", CASH_MAX, AMOUNT_MAX))
+    return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", 0, AMOUNT_MAX))
 
 
 def _number(variable: str, default: int, most: int) -> int:
-    text = os.environ.get(variable) or str(default)
+    if not (text := os.environ.get(variable)):
+        return default
     if not (text.isdecimal() and 1 <= int(text) <= most):
         raise CannotServe("invalid_setting", f"{variable} must be a whole number from 1 to {most}")
     return int(text)

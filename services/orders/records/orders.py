@@ -18,7 +18,7 @@
 | `grant/{order}/{n}`, `refund/{order}/{n}` | `Grant`, `Refund` |
 | `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
-| `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
+| `budget/…`, `unpaid/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
 | `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `jobs.py` |
@@ -73,8 +73,6 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
-PAYING_MS: Final = 5 * 60_000  # enough time to type a card into the provider's page, and to confirm it at the bank
-SMALL_UNITS: Final = 20  # of an order. A private customer seldom buys more, also in a flash sale
 NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a refund of 2.0.0 that waited for staff
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
@@ -93,10 +91,7 @@ class Reservation(StrEnum):
     """How long an unpaid order reserves its goods. `checkout/unpaid_budget.py` explains each kind."""
 
     PAYING = "paying"
-    SMALL = "small"
-    LARGE = "large"
-    MINUTES = "minutes"
-    DAYS = "days"
+    LONG = "long"
 
 
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -165,7 +160,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `user_id`: the account, or the number of a guest (`contacts.py`).
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
-    - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
+    - `coupon_max`: the coupon's `limit` at that time, or when the order took the coupon later, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
     - `was_released`: staff have released a hold, so a new address or another payment holds the order again.
@@ -190,6 +185,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
     - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
+    - `is_unreserved`: it holds neither goods nor its coupon until it is paid. This stays true if it ends without them.
     - `is_proved`: the contact's email address is verified. Also true if the shop sends no emails, and by default.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
@@ -231,6 +227,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_mailed: bool = False
     is_proved: bool = True
     reservation: Reservation | None = None
+    is_unreserved: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
     coupon_max: int = 0
@@ -266,32 +263,18 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def is_unpaid(self) -> bool:
-        """Whether the order reserves goods that are not paid yet."""
+        """Whether the order is open, and its goods are not paid yet."""
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
-    def waits_for_confirmation(self) -> bool:
-        """Whether the customer has chosen a bank transfer, and must verify their email before the deadline is
-        extended."""
-        return self.reservation is Reservation.DAYS and not self.is_proved
+    def waits_unreserved(self) -> bool:
+        """Whether the order waits for its payment without a reservation."""
+        return self.is_unreserved and self.state is OrderState.PENDING_PAYMENT
 
     @property
-    def expiry_due_ms(self) -> int:
-        """When the job for the order's expiry is due."""
-        if not self.is_paying:
-            return self.expires_ms
-        is_uncounted = self.reservation is Reservation.PAYING and self.units > SMALL_UNITS
-        return min(self.expires_ms, self.created_ms + (0 if is_uncounted else PAYING_MS))
-
-    @property
-    def is_paying(self) -> bool:
-        """Whether it came with an immediate payment, and does not count as an unpaid order yet."""
-        return self.reservation in (Reservation.PAYING, Reservation.SMALL, Reservation.LARGE)
-
-    @property
-    def units(self) -> int:
-        """The units of counted stock that the order keeps from other customers, until they are delivered."""
-        return sum([line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted])
+    def units(self) -> dict[str, int]:
+        """The units of counted stock that the order needs until they are delivered, by SKU."""
+        return {one.sku: one.quantity - one.cancelled - one.delivered for one in self.lines if one.is_counted}
 
     @property
     def is_under_way(self) -> bool:

@@ -24,20 +24,28 @@ Example: a shop has 10 mugs, and a customer orders 2 with a card.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
+import structlog
 
 import kvstore
 from services.contracts.states import OrderState
+from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import readable
 from services.orders.records.orders import STATE_INDEX, Order
 from services.orders.records.products import on_hand_key, reserved_key, total_key
+from services.orders.records.unpaid_counts import product_count_key
 
 _UNPAID: Final = b"%b%b/" % (STATE_INDEX, OrderState.PENDING_PAYMENT.encode())
 _decode_units: Final = msgspec.json.Decoder(dict[str, int]).decode
+_decode_number: Final = msgspec.json.Decoder(int).decode
+_ALERT_WITHIN_S: Final = 0.5  # a customer waits for the response meanwhile
+
+log = structlog.get_logger("services.orders")
 
 
 def units_in_flight(order: Order) -> dict[str, int]:
@@ -53,6 +61,29 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
     for of_order in await readable(store, entries, _decode_units):
         units.update(of_order)
     return units
+
+
+async def read_numbers(
+    store: kvstore.Client, skus: Sequence[str], *kinds: Callable[[str], bytes]
+) -> dict[str, list[int]]:
+    """Return the counters whose keys `kinds` make, by SKU. A missing or damaged one is 0. Raises `KvError`."""
+    records = await store.get_many([key_of(sku) for sku in skus for key_of in kinds])
+    numbers = {one.key: number for one in records if one for number in await readable(store, [one], _decode_number)}
+    return {sku: [numbers.get(key_of(sku), 0) for key_of in kinds] for sku in skus}
+
+
+async def alert_if_reserved(store: kvstore.Client, wanted: Mapping[str, int]) -> None:
+    """Alert the owner if a customer could have had the `wanted` units of a SKU but for unpaid orders. A failure of the
+    store is only logged, because the customer's request does not depend on it."""
+    if not wanted:
+        return
+    try:
+        async with asyncio.timeout(_ALERT_WITHIN_S):
+            numbers = await read_numbers(store, list(wanted), on_hand_key, reserved_key, product_count_key)
+            if any(on_hand < wanted[sku] <= on_hand + max(held) for sku, (on_hand, *held) in numbers.items()):
+                await raise_alert(store, Alarm.UNPAID_ORDERS)
+    except (kvstore.KvError, TimeoutError) as error:
+        log.warning("the check for reserved stock failed", error=type(error).__name__)
 
 
 def stock_writes(changes: Mapping[str, Sequence[int]], landed: Mapping[str, int]) -> list[kvstore.Add]:

@@ -74,6 +74,7 @@ def overview_of(
         disputes=found.order.disputes if is_staff else None,
         has_documents=found.order.documents > 0,
         version=found.order.version,
+        is_sold_out=found.is_sold_out,
         needs_colleague=needs_colleague,
     )
 

@@ -102,6 +102,7 @@ def order_of(order: Order) -> OrderBody:
         quote=order.quote,
         proof_kept_until=timestamp(order.proof_until_ms) if order.proof_until_ms else None,
         metadata=order.metadata,
+        is_unreserved=order.is_unreserved,
     )
 
 
@@ -112,8 +113,8 @@ def order_body(order: Order) -> bytes:
 def placed_body(order: Order, expires_ms: int) -> bytes:
     """Return the body that `order_body` returned when the order was placed, whatever has happened to it since.
 
-    `expires_ms` is the time to pay that the order had then. The metadata is the current one. The other fields that
-    are used here never change."""
+    `expires_ms` is the time to pay that the order had then. The metadata and `is_unreserved` are the current ones.
+    The other fields that are used here never change."""
     lines = [
         OrderLineBody(
             one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0, one.discount, one.rate, one.tax
@@ -135,7 +136,7 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         expires_at=timestamp(expires_ms) if order.total else None,
         cart_id=order.cart_id or None,
         return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None, quote=order.quote,
-        metadata=order.metadata,
+        metadata=order.metadata, is_unreserved=order.is_unreserved,
     )  # fmt: skip
     return encode(body)
 
@@ -145,7 +146,7 @@ def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
     its body when it was placed. Return None if the payment does not prove that this has happened.
 
     A cancellation may have come in between, but that makes the payment unwanted."""
-    if payment.captured != placed.total or payment.refunded or payment.is_unwanted:
+    if payment.captured != placed.total or payment.refunded or payment.is_unwanted or placed.is_unreserved:
         return None
     paid = replace(
         placed,

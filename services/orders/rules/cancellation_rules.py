@@ -40,6 +40,8 @@ def write_off(draft: Draft, reason: str) -> None:
 def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason)
+    if written_off and draft.order.is_unreserved:
+        raise Problem("order_state", "This order holds no goods: cancel it without a write-off, and adjust the stock")
     changed = []
     for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the shop", "written_off"):
         draft.take_from_stock(line.sku, quantity)
@@ -98,6 +100,14 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     settle(draft)
 
 
+def expire_early(draft: Draft) -> None:
+    """End the time to pay of an unreserved order now. Staff can still accept its transfer as a late one."""
+    if draft.order.waits_unreserved and draft.now_ms < draft.order.expires_ms:
+        draft.unschedule(EXPIRY_JOB, str(draft.order.id), draft.order.expires_ms)
+        draft.set(expires_ms=draft.now_ms)
+        expire(draft)
+
+
 def expire(draft: Draft) -> None:
     """Let the order expire if its payment deadline has passed.
 
@@ -108,7 +118,7 @@ def expire(draft: Draft) -> None:
     if order.state is not OrderState.PENDING_PAYMENT:
         return
     if draft.now_ms < order.expires_ms:
-        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expiry_due_ms)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         return
     if (waiting := draft.waiting_payment) is not None:
         payment_rules.withdraw(draft, waiting)

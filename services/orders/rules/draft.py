@@ -24,7 +24,7 @@ Every draft does this:
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
 - It notifies the customer or the shop when they have to act, and of each outcome (`notifications.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
-- It releases the coupon when the order expires, is cancelled without any captured money, or by the shop.
+- It releases the coupon when the order expires, loses its reservation, or is cancelled unpaid or by the shop.
 - It counts the unpaid orders (`unpaid_counts.py`).
 - It records a declined card for the limit on card testing (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
@@ -89,7 +89,7 @@ from services.orders.records.prices import give_back_coupon, take_coupon
 from services.orders.records.public_events import EVENT_LOG, customer_news, of_order, placed, shop_news, stock_of_order
 from services.orders.records.stock import stock_writes, units_in_flight
 from services.orders.records.texts import clear_texts, is_same_text, metadata_of, new_text_key, seal_text, with_metadata
-from services.orders.records.unpaid_counts import bounded, recount
+from services.orders.records.unpaid_counts import recount
 from services.orders.rules.bodies import order_of, part_body
 from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
 from services.shared.events.log import Happened
@@ -121,7 +121,8 @@ _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 class FullOrder(Struct, frozen=True):
     """An order with its parts, all read at one revision. Parts are keyed by their numbers. `address` is the stored
-    `ShipTo`, if `usual_keys` has read it."""
+    `ShipTo`, if `usual_keys` has read it. `is_sold_out` says that the order `waits_unreserved`, and that its goods
+    or its coupon are gone. `coupon_max` is the present limit of such an order's coupon."""
 
     order: Order
     revision: int
@@ -132,6 +133,8 @@ class FullOrder(Struct, frozen=True):
     has_address: bool
     address: bytes = b""
     grants: dict[int, Grant] = {}
+    is_sold_out: bool = False
+    coupon_max: int | None = None
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
@@ -219,6 +222,7 @@ class Draft:
         self.shipments = dict(before.shipments)
         self.returns = dict(before.returns)
         self.has_address = before.has_address
+        self.is_sold_out = before.is_sold_out
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
         self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # changes, by SKU
         self._events: list[EventRecord] = []
@@ -274,7 +278,7 @@ class Draft:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
         if self.order.state is OrderState.PENDING_PAYMENT and not self._before.order.is_first_paying:
-            self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expiry_due_ms)
+            self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
 
@@ -493,12 +497,16 @@ class Draft:
             changes[source] -= quantity
             changes[target] += quantity
         self.set(stock=held)
+        if self.order.is_unreserved and held is not StockHeld.NONE:
+            limit = self._before.coupon_max
+            self.set(is_unreserved=False, coupon_max=self.order.coupon_max if limit is None else limit)
 
-    def reserve(self, reservation: Reservation, limits: Mapping[bytes, int]) -> None:
-        """Count the order against the budget for unpaid orders. The store refuses the change if it exceeds one of
-        `limits`."""
-        self.set(reservation=reservation)
-        self.limits = limits
+    def reserve(self, reservation: Reservation, limits: Mapping[bytes, int] | None) -> None:
+        """Reserve the goods and the coupon of an unpaid order. The store refuses the change if it exceeds one of
+        `limits`. If that is None, release them instead."""
+        self.hold_stock_as(StockHeld.NONE if limits is None else StockHeld.RESERVED)
+        self.set(reservation=None if limits is None else reservation, is_unreserved=limits is None)
+        self.limits = limits or {}
 
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
         """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
@@ -552,10 +560,11 @@ class Draft:
             self._writes[job.key] = job
         is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` has done it
         if before.is_first_paying and not order.is_first_paying and is_waiting:
-            self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expiry_due_ms)
+            self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+        may_move = order.state is not before.state or order.is_unreserved != before.is_unreserved
+        if order.quote.coupon and may_move and _holds_coupon(order) != _holds_coupon(before):
+            writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
         if order.state is not before.state:
-            if order.quote.coupon and _holds_coupon(order) != _holds_coupon(before):
-                writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
         if order.state is not before.state or landed:
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
@@ -563,7 +572,7 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
-        writes += recount(before, order)
+        writes += recount(before, order, self.limits)
         notices = news_for_customer(self._before, self) if order.is_mailed else ()
         emails = [due_email(self.order, one, self._message()) for one in notices]
         happened = self._order_events(has_emails=bool(emails)) + customer_news(emails)
@@ -572,7 +581,7 @@ class Draft:
         if happened:
             writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self._before, self))))
         writes += self._writes.values()
-        return bounded(writes, self.limits) if self.limits else writes
+        return writes
 
     def _message(self) -> str | None:
         """Return the reason that staff have given for a cancellation in this change, or None if staff did not cancel. A
@@ -625,12 +634,16 @@ class Draft:
 
 def _holds_coupon(order: Order) -> bool:
     """Return whether an order that enters or leaves its state counts as a use of its coupon."""
+    if order.is_unreserved:
+        return False
     if order.state is OrderState.CANCELLED:
         return bool(order.captured) and not order.is_cancelled_by_shop
     return order.state is not OrderState.EXPIRED
 
 
-def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> list[kvstore.Operation]:
+def creation(
+    order: Order, ship_to: bytes, payment: Payment | None = None, limits: Mapping[bytes, int] | None = None
+) -> list[kvstore.Operation]:
     """Return the writes of a new order: its record, its index entries, its event, its address, and either its first
     payment with the job that sends it, or the job for its expiry. `ship_to` is a `ShipTo` as it is stored, or empty.
     The caller adds the stock, and a comparison that the order's id is free.
@@ -656,7 +669,7 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if order.needs_attention:
         writes.append(kvstore.Put(attention_key(order.id), order.needs_attention.encode()))
-    writes += recount(None, order)
+    writes += recount(None, order, limits or {})
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     return writes
@@ -681,9 +694,8 @@ def settle(draft: Draft) -> None:
     taken = payment is not None and payment.state in TAKEN
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
         # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an order
-        # still waits for payment though money was taken, the amount was too small. It is refunded.) After a failed
-        # immediate payment, the order counts against the budget for unpaid orders, so that job is due now.
-        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=0 if order.is_paying else order.expires_ms)
+        # still waits for payment though money was taken, the amount was too small. It is refunded.)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from services.contracts.orders import HoldReason, Party, PaymentFlow, Step
+from services.contracts.orders import HoldReason, Party, PaymentFlow, Step, Turn
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Order
 from services.orders.records.public_events import DueEmail
@@ -94,9 +94,7 @@ def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEm
 def _of_customer(found: WithParts) -> Iterator[Notice]:
     order = found.order
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
-        # The address may belong to a victim of abuse. It gets one email, with the verification link.
-        if not order.with_payment or (_is_past_checkout(found) and not order.is_first_paying):
-            yield Notice(OrderEmail.RECEIVED)
+        yield from _of_unverified(found)
         return
     for turn in turns_of(found):
         if turn.step is Step.TRANSFER:
@@ -140,6 +138,19 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.REFUNDED, number)
         elif refund.is_for_customer and refund.state is RefundState.FAILED and (order.outstanding or not refund.grant):
             yield Notice(OrderEmail.REFUND_FAILED, number)
+
+
+def _of_unverified(found: WithParts) -> Iterator[Notice]:
+    """The address may belong to a victim of abuse, so it gets one email with the link to the order. If the customer
+    has seen the bank account, a second one says that the shop has ended the order, so that they do not pay it."""
+    order = found.order
+    transfer = next((number for number, one in found.payments.items() if one.flow is PaymentFlow.TRANSFER), 0)
+    if not order.with_payment:
+        yield Notice(OrderEmail.RECEIVED)
+    elif Turn(Step.TRANSFER, transfer) in turns_of(found):
+        yield Notice(OrderEmail.PAYMENT_DUE, transfer)
+    if transfer and (order.state is OrderState.EXPIRED or order.is_cancelled_by_shop):
+        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
 
 
 def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:

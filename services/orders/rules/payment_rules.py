@@ -19,12 +19,13 @@ needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, HoldReason, PaymentFlow, is_guest
+from services.contracts.orders import SOLD_OUT, CaptureMode, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import (
     IN_FLIGHT,
     PAYMENT,
@@ -42,8 +43,16 @@ from services.orders.providers.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.records.orders import SMALL_UNITS, Order, Payment, Reservation, StockHeld
-from services.orders.rules.draft import PAYMENT_JOB, WITHDRAWN, Draft, payment_subject, reconcile_soon, settle
+from services.orders.records.orders import Order, Payment, Reservation, StockHeld
+from services.orders.rules.draft import (
+    EXPIRY_JOB,
+    PAYMENT_JOB,
+    WITHDRAWN,
+    Draft,
+    payment_subject,
+    reconcile_soon,
+    settle,
+)
 from services.orders.rules.refund_rules import (
     REFUND_BY_HAND,
     REFUND_FAILED,
@@ -101,6 +110,20 @@ def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_u
     return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
 
 
+def reserve(draft: Draft, reservation: Reservation, limits: Mapping[bytes, int] | None, pay_within_ms: int) -> None:
+    """Give an order the reservation that its next payment needs. `limits` is for `Draft.reserve`. A short reservation
+    ends after `pay_within_ms`. Raises `Problem` `insufficient_stock`."""
+    order = draft.order
+    if order.state is not OrderState.PENDING_PAYMENT:
+        return  # `pay` refuses it
+    if draft.is_sold_out:
+        raise Problem("insufficient_stock", "The goods or the coupon of this order are gone: cancel it, or pay later")
+    draft.reserve(reservation, limits)
+    if draft.order.reservation is Reservation.PAYING and order.expires_ms > draft.now_ms + pay_within_ms:
+        draft.set(expires_ms=draft.now_ms + pay_within_ms)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=draft.order.expires_ms)
+
+
 def new_payment(
     order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
 ) -> Payment:
@@ -136,16 +159,14 @@ def new_payment(
 
 
 def verify_email(draft: Draft) -> None:
-    """Record that the order's email address is verified. For a bank transfer, this extends the payment deadline. Raises
-    `Problem` `order_state`."""
+    """Record that the order's email address is verified, as cash on delivery requires. Raises `Problem`
+    `order_state`."""
     if draft.order.is_proved:
         return
     if draft.order.state is not OrderState.PENDING_PAYMENT or draft.now_ms >= draft.order.expires_ms:
         raise Problem("order_state", "This order no longer waits for payment")
     draft.set(is_proved=True)
     draft.add_event("order.email_confirmed")
-    if (payment := draft.live_payment) is not None and payment.state is PaymentState.REQUIRES_ACTION:
-        _extend(draft, payment)
 
 
 def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
@@ -315,19 +336,9 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
         action_qr=action.qr,
         instructions=action.instructions,
     )
-    if draft.order.reservation is Reservation.PAYING and draft.order.units <= SMALL_UNITS:
-        draft.set(reservation=Reservation.SMALL)
-    _extend(draft, payment)
+    if payment.expires_ms > draft.order.expires_ms > draft.now_ms and not payment.is_unwanted:
+        draft.set(expires_ms=payment.expires_ms)  # the expiry job reschedules itself
     wait_for_customer(draft, attempt)
-
-
-def _extend(draft: Draft, payment: Payment) -> None:
-    """Extend the order's payment deadline to what its payment method needs. The expiry job then reschedules itself."""
-    order = draft.order
-    if payment.expires_ms > order.expires_ms > draft.now_ms and not (
-        payment.is_unwanted or order.waits_for_confirmation
-    ):
-        draft.set(expires_ms=payment.expires_ms)
 
 
 def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
@@ -370,6 +381,7 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     is_wanted = is_wanted and charge.authorised >= order.owed
     if is_wanted:
         confirm(draft)
+        is_wanted = draft.order.state is OrderState.CONFIRMED
     if charge.captured:
         draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
         captured(draft, attempt, charge)
@@ -380,12 +392,19 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def confirm(draft: Draft) -> None:
-    """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent."""
+    """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent.
+
+    An unreserved order takes its goods now. If they are gone, it is cancelled instead, and the caller gives the money
+    back as for any cancelled order."""
     waiting = draft.waiting_payment
     if waiting is not None:
         withdraw(draft, waiting)
-    draft.hold_stock_as(StockHeld.ALLOCATED)
-    draft.advance(OrderEvent.PAY)
+    if draft.is_sold_out:
+        draft.advance(OrderEvent.CANCEL, reason=SOLD_OUT)
+        draft.set(cancel_reason=SOLD_OUT, is_cancelled_by_shop=True)
+    else:
+        draft.hold_stock_as(StockHeld.ALLOCATED)
+        draft.advance(OrderEvent.PAY)
 
 
 def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:

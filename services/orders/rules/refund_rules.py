@@ -22,7 +22,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import LINES_MAX, GrantOrigin, HoldReason, Payout, RefundLine, is_guest
+from services.contracts.orders import LINES_MAX, SOLD_OUT, GrantOrigin, HoldReason, Payout, RefundLine, is_guest
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Grant, Order, Refund
@@ -38,7 +38,7 @@ _OUTSTANDING_LINES_MAX: Final = 8 * LINES_MAX
 
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
-OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # no person has written them
+OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # no person has written them
 # Attention codes. They stay until no grant is open.
 REFUND_FAILED: Final = "refund_failed"
 REFUND_BY_HAND: Final = "refund_by_hand"

@@ -166,7 +166,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         if saved is None:
             visit.say(N_("Your order is placed, but the address could not be saved in your account."))
     if order.total and "payment" in body:
-        return await after_paying(visit, order.id, 1)
+        return await after_paying(visit, order.id, 1, is_unreserved=order.is_unreserved)
     if order.total:
         visit.say(N_("Your order is placed, but it is not paid yet."))
     return f"/orders/{order.id}"

@@ -101,12 +101,13 @@ async def pay(visit: Visit) -> str:
     return await after_paying(visit, payment.order_id, payment.attempt)
 
 
-async def after_paying(visit: Visit, order_id: int, attempt: int) -> str:
-    """Return the address of the next page of a customer who has begun a payment."""
+async def after_paying(visit: Visit, order_id: int, attempt: int, *, is_unreserved: bool = False) -> str:
+    """Return the address of the next page of a customer who has begun a payment. If the order `is_unreserved`, that is
+    the order's page, which says so before the customer pays."""
     payment = await _result(visit, order_id, attempt)
     if payment is not None and payment.state is PaymentState.FAILED:
         visit.memory.notice = ""  # the order's page says what has happened
-    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) else ''}"
+    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) and not is_unreserved else ''}"
 
 
 def _bank_address(payment: PaymentBody | None) -> str:

@@ -80,7 +80,7 @@ async def show_product(visit: Visit) -> View:
         raise Moved(f"{canonical}?{urlencode({'sku': wanted}, errors='replace')}" if wanted else canonical)
     chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
     unpaid = await unpaid_order(visit) if chosen.available == 0 else None
-    has_last_unit = unpaid is not None and any(line.sku == chosen.sku for line in unpaid.lines)
+    has_last_unit = unpaid and not unpaid.is_unreserved and any(line.sku == chosen.sku for line in unpaid.lines)
     shown = visit.parameter("image") or chosen.picture
     return View(
         "shop/product.html",

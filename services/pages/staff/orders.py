@@ -9,13 +9,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts import credit
-from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, Payout, ProofBody, is_guest
+from services.contracts.orders import NoteBody, OrderBody, OrderListBody, PaymentMethodBody, Payout, ProofBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.order_view import (
     cancel_order,
     change_address,
-    confirm_order,
     order_changes,
     order_path,
     read_order,
@@ -33,6 +32,8 @@ from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25
+_UNPAID_SHOWN: Final = 100  # the most that one form cancels
+_SELECTED: Final = re.compile(r"order-([0-9]{1,16})")
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
 _TO_CREDIT: Final = N_("The refund goes to the customer's store credit.")
 _JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
@@ -66,8 +67,9 @@ async def show_orders(visit: Visit) -> View:
     }
     try:
         account = await _account_of(visit, words)
+        limit = _UNPAID_SHOWN if filters["state"] == OrderState.PENDING_PAYMENT else _ORDERS_SHOWN
         page = await visit.orders.get(
-            "/v1/staff-orders", OrderListBody, q=words, or_user_id=account, limit=_ORDERS_SHOWN, **filters
+            "/v1/staff-orders", OrderListBody, q=words, or_user_id=account, limit=limit, **filters
         )
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
@@ -77,11 +79,30 @@ async def show_orders(visit: Visit) -> View:
     return View(
         "staff/orders.html",
         page=page,
+        unpaid=[one.order for one in page.data if _is_unpaid(one.order)],
         state_options=[(state, text(STATES[state][0])) for state in OrderState],
         work_options=[
             (name, text(words)) for name, words in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
         ],
     )
+
+
+def _is_unpaid(order: OrderBody) -> bool:
+    is_cash_due = order.payment_status == "due_on_delivery" and order.fulfilment_status == "none"
+    return order.state is OrderState.PENDING_PAYMENT or is_cash_due
+
+
+async def cancel_unpaid(visit: Visit) -> None:
+    """Cancel the selected orders, except those that were paid, shipped or ended since the list was shown."""
+    ids, cancelled = [found[1] for name in visit.form if (found := _SELECTED.fullmatch(name))][:_UNPAID_SHOWN], 0
+    for order_id in ids:
+        try:
+            await visit.command(f"/v1/orders/{order_id}/cancel", {"if_unpaid": True})
+            cancelled += 1
+        except Refusal as refusal:
+            if refusal.code != "order_state":
+                raise
+    visit.say(N_("Cancelled orders: %(count)s of %(selected)s."), count=cancelled, selected=len(ids))
 
 
 async def show_proof(visit: Visit) -> View:
@@ -283,7 +304,6 @@ _ACTIONS: Final[dict[str, Action]] = {
     "capture": capture,
     "mark-paid": mark_paid,
     "accept-late": accept_late,
-    "confirm": confirm_order,
     "refund": refund,
     "retry-refund": _with_note("grants", "pay", N_("The refund is being sent again."), via=Payout.PROVIDER),
     "pay-as-credit": _with_note("grants", "pay", _TO_CREDIT, via=Payout.STORE_CREDIT),
@@ -315,7 +335,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     **JOB_ACTIONS,
 }
 PAGES: Final = [
-    Page("/staff/orders", show_orders, Who.STAFF),
+    Page("/staff/orders", show_orders, Who.STAFF, {"cancel-unpaid": cancel_unpaid}),
     Page(f"/staff/orders/{ID}", show_order, Who.STAFF, _ACTIONS, order_changes),
     Page(f"/staff/orders/{ID}/proof", show_proof, Who.STAFF),
 ]

@@ -48,5 +48,5 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
 @cache
 def _subjects(kind: OrderEmail) -> set[str]:
     """Return the subjects that an email can have, in each language, with {} for the number of the order."""
-    forms = [EXAMPLES[kind] | {"number": "{}", "needs_confirmation": asks} for asks in (False, True)]
-    return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh") for values in forms}
+    values = EXAMPLES[kind] | {"number": "{}"}
+    return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh")}

@@ -204,8 +204,6 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         assert deadline is not None, received
         customer.sees("#waits", deadline[0])
         customer.open(re.findall(r"http\S+", received)[0])
-        customer.press("Confirm my order")
-        emails(2)
         ship(owner)
         customer.sees("#waits", "DHL")
         customer.look()
@@ -223,7 +221,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
             customer.open(address)
         fill(phone, {"email": BUYER})
         customer.press("Send the link")
-        for email in emails(5):
+        for email in emails(4):
             attached = " ".join(str(one.get_filename()) for one in email.iter_attachments())
             customer.read(f"{email['Subject']} {attached} {text_of(email)} {text_of(email, 'html')}", email["Subject"])
         assert len(list(emails(1)[0].iter_attachments())) == 3

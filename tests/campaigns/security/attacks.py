@@ -280,7 +280,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
     "unpaid-mails": (
         "services/orders/emails/test_email_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
-        "services/orders/emails/test_email_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
+        "services/orders/emails/test_email_budget.py::test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery",
     ),
     "mail-flood": (
         "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",

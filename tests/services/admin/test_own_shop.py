@@ -187,9 +187,8 @@ def buy(customer: Reader, mails: EmailServer) -> None:
     block_until(lambda: any(to == ["ada@example.com"] for to, _ in mails.mails))
     text = next(message for to, message in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
     assert text is not None
-    assert re.search(r"confirm it by .* \(Central European", text.get_content())
+    assert re.search(r"Please pay .* by .* \(Central European", text.get_content())
     customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
-    customer.press("Confirm my order")
     customer.sees("main", "IBAN DE00")
 
 

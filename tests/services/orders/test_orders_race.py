@@ -48,7 +48,6 @@ REFUSALS: Final = {
     "order_state", "payment_in_progress", "too_many_payments", "amount_too_large", "not_found", "not_paid",
     "invalid_body", "not_in_order", "insufficient_stock", "contended", "too_many_refunds", "cart_ordered",
     "cart_changed", "no_delivery_address", "unpaid_limit",
-    "unpaid_budget",  # on a slow machine, unpaid orders hold over 20 units of a product before they expire
 }  # fmt: skip
 
 

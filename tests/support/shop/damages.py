@@ -326,8 +326,8 @@ async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
 
 @damage("unpaid_counts")
 async def cash_on_delivery_that_is_counted_without_an_order(it: Damaged) -> str:
-    await it.put("orders/budget/count/days", 1000)
-    return "orders/budget/count/days"
+    await it.put("orders/unpaid/count/shop", 1000)
+    return "orders/unpaid/count/shop"
 
 
 @damage("live_payment")

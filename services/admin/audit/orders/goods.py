@@ -160,7 +160,12 @@ def order_complete(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("held_stock")
 def held_stock(case: Case) -> Iterator[Difference]:
-    """The stock for an order is counted as reserved, as allocated or not at all, depending on the order's state."""
+    """The stock for an order is counted as reserved, as allocated or not at all, depending on the order's state.
+    An unreserved order holds nothing, and is never confirmed."""
     expected = HELD_AS[case.order.state]
+    if case.order.is_unreserved:
+        expected = ("none",)
+        if case.order.state in ("confirmed", "completed") or case.order.reservation:
+            yield Difference(case.key, "no reservation and no confirmation without goods", case.order.state)
     if case.order.stock not in expected:
         yield Difference(case.key, " or ".join(expected), case.order.stock)

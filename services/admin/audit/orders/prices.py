@@ -23,7 +23,7 @@ USES: Final = b"orders/coupon-uses/"
 COUPON_USES: Final = declare(
     "coupon_uses",
     """The uses of a coupon, in all and of each customer, are the orders that have it, have not ended unpaid,
-    and were not cancelled by the shop. The coupon of an order exists.""",
+    are not unreserved, and were not cancelled by the shop. The coupon of an order exists.""",
 )
 COUPON_LIMIT: Final = declare("coupon_limit", "No coupon has more orders than it allows, in all or of one customer.")
 _WHOLE: Final = 100_000  # 100 %, as a tax rate
@@ -103,6 +103,7 @@ class CouponUses:
         order = case.order
         if code := order.quote.coupon:
             holds = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
+            holds = holds and not order.is_unreserved
             self.counts[code] += holds
             if order.coupon_limit and holds:
                 name = f"{code}/{order.user_id}"

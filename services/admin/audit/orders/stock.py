@@ -32,7 +32,8 @@ STOCK_KEY: Final = declare(
 
 def _is_in_flight(case: Case) -> bool:
     """Return whether an order came with an immediate payment, and nothing has happened to it since."""
-    return case.order.reservation == "paying" and [one.type for one in case.events[1:]] == ["payment.authorising"]
+    is_immediate = case.order.with_payment and case.order.reservation == "paying"
+    return is_immediate and [one.type for one in case.events[1:]] == ["payment.authorising"]
 
 
 @ORDER_CHECKS("stock_in_flight")

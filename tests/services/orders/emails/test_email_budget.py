@@ -72,6 +72,18 @@ async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
     assert outbox.mails == []
 
 
+async def test_junk_orders_that_use_up_the_emails_do_not_hide_the_bank_account(paid: PaidShop, outbox: Outbox) -> None:
+    await set_budget(paid, emails_per_hour=1)
+    await order(paid, None, {"cup": 900}, TRANSFER)
+    assert "not reserved" in (await outbox.next("order-payment-due")).text
+    honest = await ordered(paid, payment=TRANSFER)
+    paid.buyer = Person(0, "", honest["token"])
+    assert "IBAN" in (await paid.payment_becomes(honest["order"], "requires_action"))["instructions"]
+    assert (await paid.get(f"/v1/orders/{honest['order']['id']}"))["expires_at"][:10] > honest["order"]["expires_at"][
+        :10
+    ]
+
+
 async def test_a_stranger_cannot_flood_a_mailbox(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,20 +97,20 @@ async def test_a_stranger_cannot_flood_a_mailbox(
     assert len(outbox.mails) == 2
 
 
-async def test_days_and_further_emails_begin_when_the_mailbox_is_proved(
+async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
     spam = await ordered(paid, payment=TRANSFER)
     guest, path = Person(0, "", spam["token"]), f"/v1/orders/{spam['order']['id']}"
-    only = await outbox.next("order-received")
-    assert ("Please confirm" in only.subject, "IBAN" in only.text, "Jackpot" in only.text) == (True, False, False)
+    only = await outbox.next("order-payment-due")
+    assert ("IBAN" in only.text, "Jackpot" in only.text, "not reserved" in only.text) == (True, False, False)
     await problem(await paid.say(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
     await problem(await paid.say(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
     paid.buyer, buyer = guest, paid.buyer
     await paid.payment_becomes(spam["order"], "requires_action")
     await paid.did(guest, f"{path}/payments", TRANSFER)
     await paid.payment_becomes(spam["order"], "requires_action", 2)
-    assert (await paid.get(path))["expires_at"] == spam["order"]["expires_at"]
+    assert (await paid.get(path))["expires_at"][:10] > spam["order"]["expires_at"][:10]
     await paid.did(guest, f"{path}/cancel", {"reason": "x"})
     await paid.becomes(spam["order"], state="cancelled")
     await all_tried(store)
@@ -106,9 +118,10 @@ async def test_days_and_further_emails_begin_when_the_mailbox_is_proved(
 
     honest = await ordered(paid, payment=TRANSFER)
     await prove(paid, honest)
-    assert "IBAN" in (await outbox.next("order-payment-due")).text
-    expires_at = (await paid.get(f"/v1/orders/{honest['order']['id']}", paid.staff))["expires_at"]
-    assert expires_at[:10] > honest["order"]["expires_at"][:10]
+    unverified = await ordered(paid, payment=TRANSFER)
+    await outbox.next("order-payment-due")
+    await paid.did(paid.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
+    assert "do not pay" in (await outbox.next("order-cancelled")).text
 
     for who, email in ((await paid.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
         await problem(await order(paid, who, {"cup": 1}, CASH, email), 403, "email_not_verified")

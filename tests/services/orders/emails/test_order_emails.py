@@ -114,9 +114,8 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         placed = await ordered(paid, payment={"provider": "bank_transfer"})
-        await prove(paid, placed)
         due = (await outbox.next("order-payment-due")).text
-        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, True)
+        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
         await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
@@ -176,7 +175,6 @@ async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
         for name in "abc":
             placed.append(await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
             await prove(paid, placed[-1])
-            await outbox.next("order-payment-due")
         first, second = (f"/v1/orders/{one['order']['id']}/cancel" for one in placed[:2])
         await paid.did(paid.staff, first, {"reason": "Sold out"})
         text = (await outbox.next("order-cancelled")).text
@@ -191,7 +189,7 @@ async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
 async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
     """Confirm the order of a guest with the link in its email."""
     assert isinstance(paid.mailer, Outbox)
-    code = (await paid.mailer.next("order-received")).text.partition("&confirm=")[2].split()[0]
+    code = (await paid.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
     guest = Person(0, "", placed["token"])
     await paid.did(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 

@@ -7,7 +7,6 @@ import pytest
 
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.records.unpaid_counts import COUNTS
 from services.shared.store.records import encode
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop
@@ -54,7 +53,6 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
     order = await paid.placed()
     (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
     written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
-    written = [one for one in written if not one.key.startswith(COUNTS)]  # all orders share these
     size_bytes = sum(len(one.key) + len(one.value) for one in written)
     print(f"{len(written)} records, {size_bytes} bytes")
     [event_bytes] = [len(one.key) + len(one.value) for one in written if one.key.startswith(EVENT_LOG.prefix)]

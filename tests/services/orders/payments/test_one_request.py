@@ -84,10 +84,10 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
 
     sizes = await sizes_of(sale())
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
-    assert [size[:2] for size in sizes] == [(6, 10), (3, 8)]
+    assert [size[:2] for size in sizes] == [(6, 9), (3, 7)]
     assert sum(size[2] for size in sizes) < 5000
     larger = await sizes_of(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
-    assert [size[:2] for size in larger] == [(6 + 22, 10 + 22), (3, 8)], "a further line is one operation"
+    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], "a further line is one operation"
 
 
 async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidShop) -> None:

@@ -19,7 +19,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.payments import payment_jobs, reconciliation_rounds
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
-from services.orders.records.unpaid_counts import ORDERS_KEY
+from services.orders.records.unpaid_counts import SHOP_COUNT_KEY
 from services.shared.store.ids import now_ms
 from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
 from tests.support.patience import PATIENCE_S
@@ -213,7 +213,7 @@ async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_b
     await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
     await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
     await paid.becomes(order, state="cancelled", captured=0)
-    count = await store.get(ORDERS_KEY)
+    count = await store.get(SHOP_COUNT_KEY)
     assert count is not None
     assert int(count.value) == 0
     assert not (await audit(store)).violations
@@ -293,7 +293,7 @@ async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: P
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
     transfer = {**cups, "payment": {"provider": "bank_transfer"}}
     unpaid = await paid.did(paid.buyer, "/v1/orders", transfer)
-    await problem(await paid.say(paid.buyer, "/v1/orders", transfer), 409, "unpaid_budget")
+    assert (await paid.did(paid.buyer, "/v1/orders", transfer))["is_unreserved"]
     by_card = await paid.did(paid.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
     await paid.becomes(by_card, payment_status="paid")
     for order in (unpaid, by_card):

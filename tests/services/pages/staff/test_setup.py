@@ -56,7 +56,7 @@ async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
     assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
     assert (await audit(pages.store)).is_clean
     await raise_alert(pages.store, Alarm.UNPAID_ORDERS)
-    assert "unpaid orders" in (await admin.open("/staff")).text("#attention")
+    assert "Unpaid orders kept" in (await admin.open("/staff")).text("#attention")
 
 
 async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
