@@ -5,7 +5,8 @@ The shelf also holds the units of orders that are not shipped yet, so a count is
 9 is an adjustment of -1, which leaves 6 on hand.
 
 - The difference is applied by `Add`, so a sale, shipment, cancellation or return during the request neither conflicts
-  with it nor is overwritten. Only two counts of one SKU conflict, because both would apply the same difference.
+  with it nor is overwritten. Two counts of one SKU conflict, because both would apply the same difference. With
+  `expected`, so does any other change of the shelf.
 - If orders hold more units than were counted, `on_hand` becomes negative and the owner gets an alert. If it stopped at
   0, cancelling such an order would put units on sale that do not exist.
 """
@@ -84,6 +85,8 @@ class StockCounts:
                 if count.expected not in (None, total):
                     detail = f"The shop now expects {total} units of {sku} on the shelf: count them again"
                     raise field_problem(f"/counts/{at}/expected", "stock_changed", detail, problem="stock_changed")
+                if count.expected is not None:
+                    compare.append(kvstore.unchanged(total_key(sku), revision_of(counters[1])))
                 if delta := count.on_shelf - total:
                     adjustments.append(Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms()))
                     compare.append(kvstore.absent(adjustment_key(sku, adjustments[-1].id)))

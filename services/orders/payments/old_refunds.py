@@ -37,6 +37,7 @@ from services.shared.store.migrations import Conversion
 from services.shared.store.records import encode
 
 REFUND_UNCLEAR: Final = "refund_unclear"  # an attention code
+_WITH_GOODS: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
 _GOODS_GONE: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
 
 
@@ -51,7 +52,7 @@ class _OldRefund(Refund, frozen=True):
 
 
 class _OldOrder(Order, frozen=True):
-    """`withheld` has the deductions on returns, each as an item and an amount."""
+    """`withheld` has the deductions on returns, each as the position of a line (or -1 for shipping) and an amount."""
 
     withheld: tuple[tuple[int, int], ...] = ()
 
@@ -82,10 +83,10 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def may_owe(record: kvstore.Record) -> bool:
-    """Return whether an order has refunds, or a dispute that may have prevented one, but no grants."""
+    """Return whether an order has refunds, deductions, or a dispute that may have prevented a refund, but no grants."""
     value = record.value
     is_candidate = b'"refunds":' in value or (b'"disputes":' in value and _GOODS_GONE.search(value) is not None)
-    return is_candidate and b'"grants":' not in value
+    return (is_candidate or b'"withheld":' in value) and b'"grants":' not in value
 
 
 async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Conversion:
@@ -100,15 +101,17 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     address = await store.get(address_key(order.id))
     draft = Draft(full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
     refunds = [msgspec.json.decode(one.value, type=_OldRefund) for one in parts[Refund]]
-    draft.set(grants=order.grants)  # so that the order is written
+    withheld = dict(msgspec.json.decode(record.value, type=_OldOrder).withheld)
+    draft.set_lines(replace(line, deducted=withheld.get(place, 0)) for place, line in enumerate(order.lines))
+    is_attended = order.state in _WITH_GOODS and refund_rules.REFUND_FAILED not in order.attention_codes
     _chargebacks_to_disputes(draft)
     for one in refunds:
         if one.state is RefundState.PENDING:
             _continue(draft, draft.refunds[one.number])
     for one in refunds:
         if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
-            _reopen(draft, one, refunds)
-    _grant_unpaid(draft, sum(amount for _, amount in msgspec.json.decode(record.value, type=_OldOrder).withheld))
+            _reopen(draft, one, refunds, is_attended=is_attended)
+    _grant_unpaid(draft, withheld.get(-1, 0))
     refund_rules.balance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
     settle(draft)
     return Conversion(draft.operations(), [draft.unchanged])
@@ -140,14 +143,15 @@ def _continue(draft: Draft, pending: Refund) -> None:
         draft.put(grant, state=GrantState.APPROVED, paid_out=grant.amount)
 
 
-def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund]) -> None:
-    """Open the grant of a failed refund, unless a later refund may have been meant for the same thing."""
+def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_attended: bool) -> None:
+    """Open the grant of a failed refund, unless a later refund may have been meant for the same thing, or staff have
+    attended to the failure and so may have paid it elsewhere."""
     if sum(amount for one in refunds for number, _, amount in one.repeats if number == failed.number) >= failed.amount:
         return
     is_followed = any(one.number > failed.number and _may_repeat(one, failed) for one in refunds)
     is_lost = any(one.missing or one.reason for one in draft.shipments.values())  # its units may have been replaced
     grant, granted = draft.grants[failed.number], refund_rules.granted_of(draft)
-    if is_followed or is_lost or failed.amount > granted.ungranted:
+    if is_attended or is_followed or is_lost or failed.amount > granted.ungranted:
         draft.want_attention(REFUND_UNCLEAR)
     else:
         shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
@@ -163,16 +167,16 @@ def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
     return later.origin is RefundOrigin.SHOP and (not (first and second) or bool(first & second))
 
 
-def _grant_unpaid(draft: Draft, withheld: int) -> None:
+def _grant_unpaid(draft: Draft, withheld_shipping: int) -> None:
     """Grant the money that was not refunded for cancelled and returned goods, because the customer had got it through
     the provider, or a dispute was open. If the order has ended without goods, that is all the money."""
     order, granted = draft.order, refund_rules.granted_of(draft)
     purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
     is_paused = order.has_open_dispute
-    if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
+    if order.state in _WITH_GOODS:
         external = refund_rules.unassigned(order, list(draft.grants.values())) + order.disputes.open
         purpose, is_paused = granted.unpaid(), False
-        amount = min(amount, purpose.amount - withheld, external + order.disputes.won - order.outstanding)
+        amount = min(amount, purpose.amount - withheld_shipping, external + order.disputes.won - order.outstanding)
         if amount > 0:
             draft.want_attention(REFUND_UNCLEAR)
     if amount > 0:

@@ -109,6 +109,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `uncharged`: the part of `total` that was never captured, because units were cancelled before.
     - `refunded_open`: units that were refunded, and then did not arrive. They can only be cancelled. After that they
       count as `refunded_cancelled`. A grant may be withdrawn, so rules ask `Granted` (`refund_parts.py`).
+    - `deducted`: the part of the price of returned units that staff have agreed not to refund.
     - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
       this line changes the stock, even if it is counted later.
     - `needs_shipping`: false if the line has no part in the shipping costs.
@@ -135,6 +136,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     missed: int = 0
     is_counted: bool = True
     needs_shipping: bool = True
+    deducted: int = 0
 
     @property
     def open(self) -> int:

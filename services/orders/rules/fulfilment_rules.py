@@ -341,6 +341,13 @@ def receive_return(
     before = granted_of(draft)
     _take_out(draft, received, are_returned=True)
     due, grant_number = granted_of(draft).due(before), approved.grant_number
+    if refund_amount is not None:
+        kept = {one.sku: one.amount for one in due.lines}
+        for one in due.up_to(refund_amount).lines:
+            kept[one.sku] -= one.amount
+        draft.set_lines(
+            replace(one, deducted=one.deducted + kept[one.sku]) for one in draft.order.lines if one.sku in kept
+        )
     if amount := min(due.amount, before.ungranted) if refund_amount is None else refund_amount:
         check_grant(draft, amount)
         grant_number = add_grant(

@@ -5,7 +5,7 @@ granted. If the scratched one is returned, 70 are granted.
 
 - A grant names lines, shipping, or neither (goodwill). Grants never exceed what was paid for a line, for shipping, or
   for the order. Whether a grant has been paid out makes no difference, but a withdrawn one does not count.
-- Earlier grants for a line are deducted from its returned units, and not from its cancelled ones.
+- A grant of staff for a line reduces the next returns of that line, but not its cancellations.
 - If units are refunded while in transit and some are then lost, the refunded units count as the lost ones.
 - While lost units are neither reshipped nor cancelled, no unit of their line can be refunded. Example: one of two cups
   is lost. A refund of "one cup" could mean the lost one, and cancelling it later would refund it twice.
@@ -124,24 +124,25 @@ class Granted:
         count = line.cancelled + self.open_units(line) + max(line.returned, self.shipped_units(line))
         return first_units(line, count) - line.uncharged
 
+    def _unsettled(self, line: OrderLine) -> int:
+        return self._paid_for_gone_units(line) - self._amounts[line.sku] - line.deducted
+
     def due(self, before: Granted) -> Purpose:
         """Return the money for the units that were cancelled or returned since `before`."""
         lines = []
         for was, line in zip(before._order.lines, self._order.lines, strict=True):
-            paid = self._paid_for_gone_units(line)
-            price = paid - before._paid_for_gone_units(was)
+            price = self._paid_for_gone_units(line) - before._paid_for_gone_units(was)
             if count := line.cancelled - was.cancelled:
                 lines.append(RefundLine(line.sku, count, min(price, self.left(line)), is_cancelled=True))
             elif count := line.returned - was.returned:
                 count = max(0, min(count, line.returned - self.shipped_units(line)))
-                lines.append(RefundLine(line.sku, count, min(price, paid - self._amounts[line.sku])))
+                lines.append(RefundLine(line.sku, count, min(price, self._unsettled(line))))
         return self._with_shipping(lines)
 
     def unpaid(self) -> Purpose:
-        """Return the money for all cancelled and returned units that no grant names."""
+        """Return the money for all cancelled and returned units that is neither granted nor deducted."""
         gone = (one for one in self._order.lines if one.cancelled or one.returned)
-        rests = (RefundLine(one.sku, 0, self._paid_for_gone_units(one) - self._amounts[one.sku]) for one in gone)
-        return self._with_shipping(rests)
+        return self._with_shipping(RefundLine(one.sku, 0, self._unsettled(one)) for one in gone)
 
     def _with_shipping(self, lines: Iterable[RefundLine]) -> Purpose:
         """Return the lines that have an amount, and the shipping costs if the customer keeps no unit."""

@@ -33,8 +33,8 @@ from services.shared.problems import Problem, field_problem
 # An order is read with all its parts, so staff can add only this many. The grant of a cancellation is never refused.
 GRANTS_MAX: Final = 50
 REFUNDS_MAX: Final = 4 * GRANTS_MAX
-# The end of a dispute rewrites all outstanding grants in one transaction, which has room for this many of their lines.
-_OUTSTANDING_LINES_MAX: Final = 8 * LINES_MAX
+# The end of a dispute may rewrite all grants in one transaction, which has room for this many of their lines.
+_GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
@@ -127,10 +127,8 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
 def check_grant(draft: Draft, amount: int) -> None:
     """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
     order, left = draft.order, granted_of(draft).ungranted
-    if order.grants >= GRANTS_MAX:
-        raise Problem("too_many_refunds", f"An order may have at most {GRANTS_MAX} refunds")
-    if sum(len(one.lines) for one in draft.grants.values() if one.outstanding) > _OUTSTANDING_LINES_MAX:
-        raise Problem("too_many_refunds", "Too many refunds of this order are outstanding: pay or withdraw them first")
+    if order.grants >= GRANTS_MAX or sum(len(one.lines) for one in draft.grants.values()) > _GRANTED_LINES_MAX:
+        raise Problem("too_many_refunds", f"An order may have {GRANTS_MAX} refunds, with {_GRANTED_LINES_MAX} lines")
     if not order.captured:
         raise Problem("order_state", "Nothing was captured for this order")
     if not 0 < amount <= left:
@@ -169,6 +167,9 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
         purpose = replace(Purpose.of(grant), lines=tuple(replace(one, quantity=0) for one in grant.lines))
         same = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
         add_grant(draft, grant.origin, kept, grant.reason, purpose, **same)
+    units = granted_of(draft).units_since(0)  # a lost unit no longer counts as refunded
+    lost = (one for one in draft.order.lines if one.refunded_cancelled > units[one.sku])
+    draft.set_lines(replace(one, refunded_cancelled=units[one.sku]) for one in lost)
     balance(draft)
     settle(draft)
     return withdrawn

@@ -94,6 +94,16 @@ async def test_a_count_neither_overwrites_nor_repeats_a_concurrent_change(paid: 
     assert (await audit(paid.shop.store, paid.books)).violations == []
 
 
+async def test_a_count_that_expects_a_stock_is_refused_if_a_delivery_overtakes_it(paid: PaidShop) -> None:
+    def deliver() -> Awaitable[object]:
+        return paid.did(paid.staff, "/v1/products/cup/stock", {"delta": 5, "reason": "delivery"})
+
+    await problem(
+        await racing(count(paid, {"sku": "cup", "on_shelf": 15, "expected": 10}), deliver), 409, "stock_changed"
+    )
+    assert await paid.stock_of("cup") == (15, 0, 0)
+
+
 async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidShop) -> None:
     unpaid, order = await paid.placed({"cup": 1}), await sell(paid, 4)
     assert (await count(paid, {"sku": "cup", "on_shelf": 1})).status == 200

@@ -55,6 +55,7 @@ class Model:
     by_transfer: bool
     cancelled: Counter[str] = field(default_factory=Counter)
     returned: Counter[str] = field(default_factory=Counter)
+    waived: Counter[str] = field(default_factory=Counter)  # of the price of returned units
     debts: list[Debt] = field(default_factory=list)
     payouts: list[Transfer] = field(default_factory=list)
     dashboard: list[int] = field(default_factory=list)
@@ -272,7 +273,8 @@ class Refunds(RuleBasedStateMachine):
         assert is_allowed
         model.returned[sku] += count
         after, granted = model.worth_of_gone(sku), model.prices[sku] - model.left(sku)
-        price = after - max(before, granted)
+        price = after - max(before, granted + model.waived[sku])
+        model.waived[sku] += 0 if agreed is None else max(0, price - agreed)
         units = min(count, model.returned[sku] - model.refunded_units(sku)) if price > 0 else 0
         model.grant(model.with_shipping(sku, price), agreed, **{sku: units})
 

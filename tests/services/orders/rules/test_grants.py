@@ -11,7 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from services.contracts.orders import LineItem, OrderAction, Payout, RefundLine
 from services.orders.prices.calculation import Item
 from services.orders.records.restores import Restore
-from services.orders.rules import cancellation_rules, refund_rules
+from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
 from services.orders.rules.actions import overview_of
 from services.shared.problems import Problem
 from tests.services.orders.rules.money_model import Refunds
@@ -147,3 +147,32 @@ def test_an_unshipped_order_of_a_stolen_card_keeps_no_tax(sell: Sell, is_lost_fi
     sale.at_provider(lost=12_490)
     assert (sale.found.order.state, grants(sale), sale.found.refunds) == ("cancelled", [(12_490, "settled")], {})
     assert (kinds(sale), sale.books("tax")) == (["invoice", "credit_note"], {19_000: 0, 7000: 0})
+
+
+@pytest.mark.parametrize(
+    ("agreed", "later", "amounts"),
+    [(4000, RefundLine("lamp", 0, 3000), [4000, 3000, 7490]), (0, RefundLine("lamp", 1, 0), [10_000, 490])],
+)
+def test_a_later_return_does_not_give_a_deduction_back(
+    sell: Sell, agreed: int, later: RefundLine, amounts: list[int]
+) -> None:
+    sale = sell(2)
+    sale.deliver(lamp=2)
+    sale.receive("lamp", agreed=agreed)
+    sale.refund(None, later)
+    sale.receive("lamp")
+    assert [amount for amount, _ in grants(sale)] == amounts
+
+
+def test_a_withdrawn_grant_for_a_lost_lamp_does_not_hide_the_refund_of_another(sell: Sell) -> None:
+    sale, one = sell(2), (LineItem("lamp", 1),)
+    sale.deliver(lamp=1)
+    sale.do(fulfilment_rules.ship, one, "Post", "P")
+    sale.refund(None, RefundLine("lamp", 1, 0))
+    sale.fail()
+    sale.do(fulfilment_rules.lose, 2, None, "lost")
+    sale.do(cancellation_rules.cancel_lines, one, "lost")
+    sale.do(refund_rules.withdraw_grant, 1, "waived")
+    sale.refund(None, RefundLine("lamp", 1, 0))
+    sale.receive("lamp")
+    assert [amount for amount, _ in grants(sale)] == [10_000, 10_000, 490]
