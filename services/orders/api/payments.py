@@ -255,9 +255,9 @@ class PaymentEndpoints:
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
             with suppress(DoesNotFit):
-                limits = await self._budget.limits(order, flow)
+                limits = await self._budget.limits(order, flow, is_held=not order.is_unreserved)
                 return await self._orders.change(call.command, call.caller, id, pay, limits)
-            limits = await self._budget.limits(order, flow, may_fit=False)
+            limits = await self._budget.limits(order, flow, may_fit=False, is_held=not order.is_unreserved)
             return await self._orders.change(call.command, call.caller, id, pay, limits)
 
         def key_of(created: Response) -> bytes:

@@ -47,7 +47,7 @@ class CustomerLimits:
         ids = [int(record.key.rpartition(b"/")[2]) for record in recent.records]
         held: Counter[str] = Counter()
         for order in await read_values(self._store, map(order_key, ids), decode_order):
-            if order.stock is not StockHeld.NONE and (order.is_unpaid or not order.total):
+            if order.is_unpaid or (order.stock is not StockHeld.NONE and not order.total):
                 held.update({line.sku: line.quantity for line in order.lines})
         for line in new.lines:
             if line.sku in limits and line.quantity > (left := limits[line.sku] - held[line.sku]):

@@ -2,8 +2,8 @@
 
 | `Order.reservation` | the order | it fits if |
 |---|---|---|
-| `paying`: for minutes | has no payment yet, or one at a provider | it takes at most half of the shop's stock |
-| `long`: for days | is paid by transfer or cash on delivery | all such orders stay within `Budget.stock_percent` |
+| `paying`: for minutes | has no payment yet, or one at a provider | it takes at most half of the stock on hand |
+| `long`: for days | is paid by transfer or cash on delivery | also, all of these stay within `Budget.stock_percent` |
 
 An order that does not fit is accepted without a reservation (`Order.is_unreserved`). It takes its goods and its coupon
 when it is paid, or is cancelled and refunded if they are gone (`payment_rules.confirm`). Only cash on delivery is
@@ -44,7 +44,7 @@ from services.shared.store.sealing import DAMAGED
 BUDGET_KEY: Final = b"orders/budget/settings"
 FEW_UNITS: Final = 5  # of one product fit into any share. Otherwise nobody could reserve the last glasses of a set
 _SAMPLE: Final = 100  # items whose stock is a lower bound of the shop's, so that no checkout reads the whole catalogue
-_KNOWN_FOR_S: Final = 10.0  # sales reuse that bound this long, so they need no read
+_KNOWN_FOR_S: Final = 10.0  # sales far below that bound reuse it this long, so they need no read
 _LISTED_MAX: Final = 10_000  # unreserved orders that a job looks at: one page of the store
 _TRIMMED_MAX: Final = 100  # orders that one job expires
 
@@ -67,36 +67,40 @@ class UnpaidBudget:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._fitting_units, self._fitting_until_s = 0.0, 0.0
+        self._on_hand, self._known_until_s = 0.0, 0.0
 
-    async def limits(self, order: Order, flow: PaymentFlow | None, *, may_fit: bool = True) -> dict[bytes, int] | None:
+    async def limits(
+        self, order: Order, flow: PaymentFlow | None, *, may_fit: bool = True, is_held: bool = False
+    ) -> dict[bytes, int] | None:
         """Return the bounds under which an order gets its reservation, by key, or None if it gets none. `may_fit` is
-        false if the store has refused these bounds. Raises `KvError`, and `Problem` `unpaid_budget`."""
+        false if the store has refused these bounds, and `is_held` is true if the order has a short reservation already.
+        Raises `KvError`, and `Problem` `unpaid_budget`."""
+        if not (is_held or flow is PaymentFlow.ON_DELIVERY) and not await self._fits_briefly(order.units):
+            return None
         if reservation_for(flow) is Reservation.PAYING:
-            return {} if await self._fits_briefly(order.units) else None
+            return {}
         if may_fit and len(order.units) <= counts.LONG_LINES_MAX:
             return await self._long_limits(order, flow)
         if flow is not PaymentFlow.ON_DELIVERY:
             return None
         await raise_alert(self._store, Alarm.UNPAID_ORDERS)
-        raise Problem("unpaid_budget", "Too many goods wait for cash on delivery: order fewer, or pay in advance")
+        raise Problem("unpaid_budget", "Too many of these goods wait for payment: order fewer, or pay in advance")
 
     async def _fits_briefly(self, units: Mapping[str, int]) -> bool:
+        """Return whether enough stock is left for others. A single unit always fits, so a flash sale can end."""
         wanted = sum(units.values())
-        if len(units) <= 1 and wanted <= FEW_UNITS:
+        if wanted <= 1 or (10 * wanted <= self._on_hand and time.monotonic() < self._known_until_s):
             return True
-        if wanted > self._fitting_units or time.monotonic() >= self._fitting_until_s:
-            percent = max(50, budget_in(await self._store.get(BUDGET_KEY)).stock_percent)
-            stocks = (await self._stocks(units))[0] if percent < 100 else {}
-            self._fitting_units = sum(stocks.values()) * percent // 100 if percent < 100 else math.inf
-            self._fitting_until_s = time.monotonic() + _KNOWN_FOR_S
-        return wanted <= self._fitting_units
+        percent = max(50, budget_in(await self._store.get(BUDGET_KEY)).stock_percent)
+        on_hand = math.inf if percent == 100 else (await self._stocks(units))[1]
+        self._on_hand, self._known_until_s = on_hand, time.monotonic() + _KNOWN_FOR_S
+        return 100 * wanted <= percent * on_hand or (len(units) == 1 and wanted <= min(FEW_UNITS, on_hand - 1))
 
     async def _long_limits(self, order: Order, flow: PaymentFlow | None) -> dict[bytes, int]:
         percent, units = budget_in(await self._store.get(BUDGET_KEY)).stock_percent, order.units
         if percent == 100:
             return {}
-        stocks, is_whole_shop = await self._stocks(units)
+        stocks, _, is_whole_shop = await self._stocks(units)
         stocks |= {sku: stocks[sku] + quantity for sku, quantity in units_in_flight(order).items()}
         limits = {counts.product_count_key(sku): stocks[sku] * percent // 100 for sku in units}
         held = await read_numbers(self._store, list(units), counts.product_count_key)
@@ -105,20 +109,24 @@ class UnpaidBudget:
         if is_whole_shop or any(held[sku][0] + units[sku] > limits[counts.product_count_key(sku)] for sku in units):
             limits = {key: max(FEW_UNITS, share) for key, share in limits.items()}
             few = FEW_UNITS if len(units) == 1 or flow is PaymentFlow.ON_DELIVERY else 0
-            limits[counts.SHOP_COUNT_KEY] = max(few, sum(stocks.values()) * percent // 100)
+            if is_whole_shop or flow is not PaymentFlow.ON_DELIVERY:  # a low estimate must not refuse anybody
+                limits[counts.SHOP_COUNT_KEY] = max(few, sum(stocks.values()) * percent // 100)
         if order.coupon_max:
-            limits[counts.coupon_count_key(order.quote.coupon)] = (order.coupon_max + 1) // 2
+            limits[counts.coupon_count_key(order.quote.coupon)] = (
+                order.coupon_max + (flow is PaymentFlow.ON_DELIVERY)
+            ) // 2
         return limits
 
-    async def _stocks(self, skus: Iterable[str]) -> tuple[dict[str, int], bool]:
-        """Return the unsold units of these SKUs and of a sample of those for sale, and whether there are no others."""
+    async def _stocks(self, skus: Iterable[str]) -> tuple[dict[str, int], int, bool]:
+        """Return the unsold units of these SKUs and of a sample of those for sale, the sum of their units on hand, and
+        whether there are no others."""
         page = await self._store.range(prefix=ITEMS, limit=_SAMPLE)
         items = await readable(self._store, page.records, decode_item)
-        stocks: dict[str, int] = {}
+        numbers: dict[str, list[int]] = {}
         for group in (list(skus), [item.sku for item in items if item.is_active and item.is_counted]):
-            numbers = await read_numbers(self._store, group, on_hand_key, reserved_key, counts.product_count_key)
-            stocks |= {sku: on_hand + max(reserved, long) for sku, (on_hand, reserved, long) in numbers.items()}
-        return stocks, not page.more
+            numbers |= await read_numbers(self._store, group, on_hand_key, reserved_key, counts.product_count_key)
+        stocks = {sku: on_hand + max(reserved, long) for sku, (on_hand, reserved, long) in numbers.items()}
+        return stocks, sum(max(0, one[0]) for one in numbers.values()), not page.more
 
 
 async def trim_unreserved(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:

@@ -40,6 +40,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
+from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import DoesNotFit
 from services.orders.rules import staff_rights
 from services.orders.rules.bodies import order_body, part_body, visible
@@ -100,6 +101,7 @@ class OrderStore:
             or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines)
             or any(0 < most <= int(values.get(key, 0)) for key, most in uses.items())
         )
+        await alert_if_reserved(self._store, order.units if is_sold_out else {})
         return replace(found, is_sold_out=is_sold_out, coupon_max=limit)
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:

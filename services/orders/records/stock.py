@@ -80,7 +80,7 @@ async def alert_if_reserved(store: kvstore.Client, wanted: Mapping[str, int]) ->
     try:
         async with asyncio.timeout(_ALERT_WITHIN_S):
             numbers = await read_numbers(store, list(wanted), on_hand_key, reserved_key, product_count_key)
-            if any(on_hand < wanted[sku] <= on_hand + max(held) for sku, (on_hand, *held) in numbers.items()):
+            if any(on_hand < wanted[sku] <= on_hand + sum(held) for sku, (on_hand, *held) in numbers.items()):
                 await raise_alert(store, Alarm.UNPAID_ORDERS)
     except (kvstore.KvError, TimeoutError) as error:
         log.warning("the check for reserved stock failed", error=type(error).__name__)

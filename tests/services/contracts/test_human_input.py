@@ -287,7 +287,7 @@ async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
     assert [(line["sku"], line["quantity"]) for line in order["lines"]] == [("Mug-1", 6)]
     found = await (await shop.orders.get("/v1/orders", params={"sku": "mug-1"}, headers=ada.headers)).json()
     assert [one["id"] for one in found["data"]] == [order["id"]]
-    short = await problem(await shop.order(ada, {"mug-1": 9}), 409, "insufficient_stock")
+    short = await problem(await shop.order(ada, {"mug-1": 11}), 409, "insufficient_stock")
     assert short["errors"][0]["pointer"] == "/lines/0/quantity"
 
     cart = await (await shop.orders.post("/v1/carts", headers=ada.once())).json()

@@ -25,7 +25,7 @@ NEVER_SHOWN = {
     *("authentication_required", "invalid_token", "token_expired", "invalid_refresh_token", "refresh_token_reused"),
     *("idempotency_key_required", "invalid_idempotency_key", "invalid_webhook", "events_missing", "cursor_expired"),
     *("cursor_unknown", "too_many_subscriptions", "no_webhooks", "shutting_down", "store_unavailable"),
-    *("product_has_options", "origin_not_allowed", "sign_in_too_old"),
+    *("product_has_options", "origin_not_allowed", "sign_in_too_old", "precondition_unsupported", "stock_changed"),
 }
 
 

@@ -94,7 +94,7 @@ async def test_a_transfer_above_the_share_takes_its_goods_when_it_is_paid(paid: 
     await problem(await paid.say(paid.buyer, f"/v1/orders/{second['id']}/payments", CARD), 409, "insufficient_stock")
     now = await mark_paid(paid, second)
     assert (now["state"], now["cancel_reason"], now["captured"]) == ("cancelling", "sold_out", 1200)
-    assert [one["amount"] for one in await paid.get(f"/v1/orders/{second['id']}/refunds")] == [1200]
+    assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["balance"]["owed"] == 1200
     assert await paid.stock_of("mug") == (8, 0, 12)
 
 
@@ -167,7 +167,7 @@ async def test_a_few_units_of_each_product_do_not_add_up_to_the_whole_shop(paid:
 async def test_a_checkout_reads_only_a_sample_of_the_catalogue(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unpaid_budget, "_SAMPLE", 1)
     goods = await small_shop(paid, 4, 40)
-    stocks, is_whole_shop = await unpaid_budget.UnpaidBudget(paid.shop.store)._stocks(["p3"])
+    stocks, _, is_whole_shop = await unpaid_budget.UnpaidBudget(paid.shop.store)._stocks(["p3"])
     assert (stocks, is_whole_shop) == ({"p0": 40, "p3": 40}, False)
     assert not any([(await placed(paid, {sku: 10}, TRANSFER))["is_unreserved"] for sku in goods])
 
@@ -249,3 +249,19 @@ def test_the_default_maximums_suit_the_currency() -> None:
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
     response = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
     await problem(response, 403, "forbidden")
+
+
+@pytest.mark.parametrize("payment", [None, TRANSFER])
+async def test_one_request_never_takes_all_that_is_left(paid: PaidShop, payment: dict[str, str] | None) -> None:
+    await paid.shop.stock(paid.staff, "mug", 10, price=100)
+    await paid.becomes(await placed(paid, {"mug": 5}, CARD), state="confirmed")
+    assert (await placed(paid, {"mug": 5}, payment))["is_unreserved"]
+    assert not (await placed(paid, {"mug": 4}, payment))["is_unreserved"]
+
+
+async def test_unreserved_orders_count_for_the_limit_of_a_customer(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "mug", 20, price=100)
+    limited = {"name": "Mug", "price": 100, "currency": "EUR", "customer_limit": 8}
+    assert (await paid.shop.orders.put("/v1/products/mug", json=limited, headers=paid.staff.headers)).ok
+    assert (await placed(paid, {"mug": 8}, TRANSFER))["is_unreserved"]
+    await problem(await order(paid, paid.buyer, {"mug": 8}, TRANSFER), 409, "unpaid_limit")
