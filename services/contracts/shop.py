@@ -30,10 +30,16 @@ log = structlog.get_logger("services")
 
 
 class ShopBody(Struct, frozen=True):
-    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty."""
+    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty.
+
+    `is_in_eu` follows from the shop's country in the price tables, or else from the seller's address. `charges_vat` is
+    true if the tables have a tax rate above 0.
+    """
 
     name: str = ""
     logo: str = ""
+    is_in_eu: bool = False
+    charges_vat: bool = False
 
     @property
     def shown_name(self) -> str:

@@ -60,6 +60,8 @@ from services.orders.records.settings import (
     decode_text,
     owner_write,
     read_owner,
+    read_shop,
+    read_shop_and_revision,
     read_text,
     shop_in,
     texts_of,
@@ -145,8 +147,8 @@ class ShopApi:
     @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
     async def read_shop(self, call: Call) -> web.Response:
         """Read the shop's name, and the hash of its logo"""
-        record = await self._store.get(IDENTITY_KEY)
-        return tagged_response(call.request, encode(shop_in(record)), revision_of(record))
+        shop, revision = await read_shop_and_revision(self._store)
+        return tagged_response(call.request, encode(shop), revision)
 
     @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
@@ -336,8 +338,8 @@ class ShopApi:
             stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
             return Change(target="shop/identity", before=before, after=after), [stored, *writes]
 
-        old, _ = await self._audit.update(call.staff, IDENTITY_KEY, plan)
-        shop = replace(shop_in(old), **fields)
+        await self._audit.update(call.staff, IDENTITY_KEY, plan)
+        shop = await read_shop(self._store)
         self._known.take(shop)
         return json_response(encode(shop))
 

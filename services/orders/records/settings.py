@@ -18,12 +18,17 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 import kvstore
+from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.shop import Alarm, OwnerMailsBody, ShopBody, TextBody, TextName
+from services.orders.records.invoices import SETTINGS_KEY, decode_settings
+from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import revision_of
 
 IDENTITY_KEY: Final = b"orders/shop/identity"
 LOGO_KEY: Final = b"orders/shop/logo"
@@ -34,7 +39,7 @@ UNSENT_KEY: Final = b"orders/shop/unsent"
 
 
 class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):
-    pass
+    """`read_shop` derives `is_in_eu` and `charges_vat` from other records, and ignores their stored values."""
 
 
 class StoredText(Struct, frozen=True, tag_field="v", tag=1):
@@ -105,5 +110,15 @@ async def owner_write(store: kvstore.Client, owner: StoredOwner) -> kvstore.Oper
 
 
 async def read_shop(store: kvstore.Client) -> ShopBody:
-    """Return the name and the logo. Raises `KvError`."""
-    return shop_in(await store.get(IDENTITY_KEY))
+    """Return the settings that every page and email needs. Raises `KvError`."""
+    return (await read_shop_and_revision(store))[0]
+
+
+async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
+    """Return the same as `read_shop`, and the revision of its last change. Raises `KvError`."""
+    records = identity, priced, invoicing = await store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
+    tables = decode_tables(priced.value) if priced else StoredTables()
+    country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
+    charges_vat = any(row.rate for row in tables.tax_rates)
+    shop = replace(shop_in(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat)
+    return shop, max(map(revision_of, records))
