@@ -22,11 +22,21 @@ from services.shared.store.sealing import Personal
 
 NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
 TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages
+PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # the pattern of the last part of a page's address
+PAGES_MAX: Final = 60  # in all languages together, because the footer lists them
 FRESH_S: Final = 10.0  # each process shows a new name or logo after about this time
 _RESPONSE_WITHIN_S: Final = 2.0  # then a page or an email does without the response
-_BODY_BYTES_MAX: Final = 4096
+_BODY_BYTES_MAX: Final = 64 * 1024
 
 log = structlog.get_logger("services")
+
+
+class PageLink(Struct, frozen=True):
+    """A page of the owner in one language, without its text."""
+
+    name: str
+    language: str
+    title: str
 
 
 class ShopBody(Struct, frozen=True):
@@ -40,6 +50,13 @@ class ShopBody(Struct, frozen=True):
     logo: str = ""
     is_in_eu: bool = False
     charges_vat: bool = False
+    pages: tuple[PageLink, ...] = ()
+
+    def pages_in(self, language: str) -> list[PageLink]:
+        """Return each of the owner's pages once, in this language if it exists in it."""
+        first = {one.name: one for one in reversed(self.pages)}
+        own = {one.name: one for one in self.pages if one.language == language}
+        return [one for _, one in sorted((first | own).items())]
 
     @property
     def shown_name(self) -> str:
@@ -66,10 +83,13 @@ class TextName(StrEnum):
 
 
 class TextBody(Struct, frozen=True):
-    """A legal text in one language. It is plain text, with line feeds."""
+    """A legal text or another page of the owner, in one language. `text` is plain text with line feeds, or sanitised
+    HTML if `is_html`. A legal text has no `title`."""
 
     language: str
     text: str
+    title: str = ""
+    is_html: bool = False
 
 
 class Budget(Struct, frozen=True):

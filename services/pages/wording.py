@@ -354,6 +354,7 @@ REFUSALS: Final = {
     "cart_empty": N_("Your cart is empty."),
     "too_many_carts": N_("You have too many carts. Order one of them first."),
     "refund_outstanding": N_("The shop still owes an earlier refund. Pay that one, or confirm that this is another."),
+    "too_many_pages": N_("The shop cannot have more pages. Remove one first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
     "order_in_doubt": N_(

@@ -121,6 +121,7 @@ PROBLEMS: dict[str, Kind] = {
     "email_not_verified": Kind(403, "This payment method needs a verified email"),
     "payment_needs_account": Kind(403, "This payment method is not for guests"),
     "refund_outstanding": Kind(409, "The shop still owes an earlier refund of this order"),
+    "too_many_pages": Kind(409, "The shop has too many pages"),
     "too_many_refunds": Kind(409, "The order has too many refunds"),
     "too_many_notes": Kind(409, "The order has too many notes"),
     "customer_erased": Kind(409, "The account of the order's customer is erased"),

@@ -17,12 +17,14 @@ from services.orders.records.settings import (
     IDENTITY_KEY,
     LOGO_KEY,
     TEXTS,
+    TITLES,
     UNSENT_KEY,
     StoredShop,
     alert_key,
     decode_alert,
     decode_shop,
     decode_text,
+    decode_title,
 )
 from services.orders.staff.api_keys import API_KEYS, decode_api_key
 
@@ -41,6 +43,8 @@ async def check_shop(view: View) -> None:
         view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
+    async for record in view.scan(TITLES):
+        view.decode(decode_title, record)
     for record in filter(None, await view.get([alert_key(alarm) for alarm in Alarm])):
         view.decode(decode_alert, record)
     for record in filter(None, await view.get([BACKUP_KEY])):

@@ -1,4 +1,4 @@
-"""The descriptions of products: simple HTML, sanitised by `nh3`.
+"""The descriptions of products, and the owner's pages: simple HTML, sanitised by `nh3`.
 
 A clean description has text, lists, tables and links. It has no scripts, styles, forms, frames or images. It cannot run
 code, or make the customer's browser load anything from another server.
@@ -26,7 +26,13 @@ _UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u
 _CLEANER: Final = nh3.Cleaner(
     tags=_INLINE | _BLOCKS,
     clean_content_tags={"script", "style", "title"},
-    attributes={"*": set(), "a": {"href"}, "td": {"colspan", "rowspan"}, "th": {"colspan", "rowspan"}},
+    attributes={
+        "*": set(),
+        "a": {"href"},
+        "ol": {"start", "type"},
+        "td": {"colspan", "rowspan"},
+        "th": {"colspan", "rowspan"},
+    },
     # Unprintable characters are removed at the end. That would make a script of the harmless link `java\x01script:`.
     attribute_filter=lambda tag, name, value: (
         None if len(value) > _LINK_CHARS_MAX or _UNPRINTABLE.search(value) else value
@@ -39,13 +45,19 @@ _START_TAG: Final = re.compile("<[A-Za-z]")
 _REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
 # In clean HTML, "<" and ">" stand only around tags, or inside the quotes of an attribute.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
+_MARKUP: Final = re.compile(rf"</(?:h1|span|{'|'.join(_INLINE | _BLOCKS)})\s*>|<(?:p|br|hr)\s*/?>", re.IGNORECASE)
 
 
-def clean_html(text: str) -> str:
+def is_html(text: str) -> bool:
+    """Return whether a text has formatting. Plain text may have angle brackets, as in `Ada <ada@example.com>`."""
+    return _MARKUP.search(text) is not None
+
+
+def clean_html(text: str, pointer: str = "/description") -> str:
     """Return the text without the HTML that is not allowed. Plain text keeps its lines. Raises `Problem`
     `invalid_body` if it has too many tags."""
     if len(_START_TAG.findall(text)) > _TAGS_MAX:
-        raise field_problem("/description", "invalid_value", f"A description may have at most {_TAGS_MAX} HTML tags")
+        raise field_problem(pointer, "invalid_value", f"A text may have at most {_TAGS_MAX} HTML tags")
     return _UNPRINTABLE.sub("", _CLEANER.clean(_REOPENED.sub(r"<\1><span", text))).strip()
 
 

@@ -12,16 +12,19 @@ from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict, astuple, replace
 from PIL import Image
 
 import kvstore
 from services.contracts import credit
+from services.contracts.catalogue.descriptions import clean_html, is_html
 from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
 from services.contracts.shop import (
     NAME_CHARS_MAX,
+    PAGE_NAME,
+    PAGES_MAX,
     TEXT_CHARS_MAX,
     AlarmBody,
     BackupBody,
@@ -52,10 +55,12 @@ from services.orders.records.settings import (
     OWNER_KEY,
     TEST_EMAIL_KEY,
     TEXTS,
+    TITLES,
     StoredOwner,
     StoredShop,
     StoredTestEmail,
     StoredText,
+    StoredTitle,
     decode_test_email,
     decode_text,
     owner_write,
@@ -75,7 +80,7 @@ from services.shared.emails.writing import Templates
 from services.shared.events.records import Grant
 from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
-from services.shared.problems import Problem
+from services.shared.problems import Problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
@@ -87,6 +92,14 @@ _TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
+PageName = Annotated[
+    str,
+    Meta(
+        pattern=rf"\A{PAGE_NAME}\Z",
+        description=f"The name of a page. The legal texts are {', '.join(TextName)}.",
+        examples=["terms"],
+    ),
+]
 
 
 class ShopInput(RequestBody, frozen=True):
@@ -102,11 +115,13 @@ class BudgetInput(RequestBody, frozen=True):
 
 
 class TextInput(RequestBody, frozen=True):
-    """Plain text. It may have line feeds."""
+    """Plain text with line feeds, or HTML with headings, lists, tables and links. Other HTML is removed. A page needs a
+    `title`, unless it is a legal text."""
 
-    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 100  # JSON may write a character as six
+    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 1000  # JSON may write a character as six
 
     text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=ANY_LINES)]
+    title: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE)] | None = None
 
 
 class TestMailInput(RequestBody, frozen=True):
@@ -189,8 +204,8 @@ class ShopApi:
         return await self._change_shop(call, [kvstore.Delete(LOGO_KEY)], logo="")
 
     @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False)
-    async def read_text(self, call: Call, name: TextName, language: Language) -> web.Response:
-        """Read a legal text
+    async def read_text(self, call: Call, name: PageName, language: Language) -> web.Response:
+        """Read a legal text or another page
 
         If the shop does not have it in this language, the response has it in another one, and its ETag is "0".
         """
@@ -199,18 +214,29 @@ class ShopApi:
             raise Problem("not_found", "The shop has not published this text")
         return json_response(encode(found[0]), headers={"ETag": etag(found[1])})
 
-    @put("/v1/shop/texts/{name}/{language}", {200: TextBody}, access=Access.ADMIN, condition=Condition.OFFERED)
-    async def put_text(self, call: Call, name: TextName, language: Language, body: TextInput) -> web.Response:
-        """Publish a legal text in one language
+    @put(
+        "/v1/shop/texts/{name}/{language}",
+        {200: TextBody},
+        access=Access.ADMIN,
+        condition=Condition.OFFERED,
+        problems=("too_many_pages", "unusable_value"),
+    )
+    async def put_text(self, call: Call, name: PageName, language: Language, body: TextInput) -> web.Response:
+        """Publish a legal text or another page in one language
 
         The shop does not keep the text that this replaces.
         """
-        revision = await self._change_text(call, name, language, StoredText(body.text))
-        return json_response(encode(TextBody(language, body.text)), headers={"ETag": etag(revision)})
+        is_legal, has_markup = name in tuple(TextName), is_html(body.text)
+        if not (is_legal or body.title):
+            raise unusable_value("/title", "required", "A page needs a title")
+        text = clean_html(body.text, "/text") if has_markup else body.text
+        new = StoredText(text, "" if is_legal else body.title or "", has_markup)
+        revision = await self._change_text(call, name, language, new)
+        return json_response(encode(TextBody(language, *astuple(new))), headers={"ETag": etag(revision)})
 
     @delete("/v1/shop/texts/{name}/{language}", {204: None}, access=Access.ADMIN, condition=Condition.OFFERED)
-    async def delete_text(self, call: Call, name: TextName, language: Language) -> web.Response:
-        """Remove a legal text in one language"""
+    async def delete_text(self, call: Call, name: PageName, language: Language) -> web.Response:
+        """Remove a legal text or another page in one language"""
         await self._change_text(call, name, language, None)
         return web.Response(status=204)
 
@@ -343,14 +369,20 @@ class ShopApi:
         self._known.take(shop)
         return json_response(encode(shop))
 
-    async def _change_text(self, call: Call, name: TextName, language: str, new: StoredText | None) -> int:
-        key = texts_of(name) + language.encode()
+    async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:
+        key, title_key = texts_of(name) + language.encode(), TITLES + f"{name}/{language}".encode()
+        listed: kvstore.Operation = kvstore.Delete(title_key)
+        if new is not None and new.title:
+            listed = kvstore.Put(title_key, encode(StoredTitle(name, language, new.title)))
+        is_full = (await self._store.range(prefix=TITLES, count_only=True)).count >= PAGES_MAX
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            before, after = difference(old and decode_text(old.value), new, ("text",))
+            if is_full and old is None and isinstance(listed, kvstore.Put):
+                raise Problem("too_many_pages", f"The shop may have {PAGES_MAX} pages in all languages: remove one")
+            before, after = difference(old and decode_text(old.value), new, ("text", "title"))
             change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
-            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
+            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), listed]
 
         return (await self._audit.update(call.staff, key, plan))[1]
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import kvstore
 from services.contracts.invoices import Invoicing
-from services.contracts.shop import FRESH_S, TextName
+from services.contracts.shop import FRESH_S, TextBody, TextName
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.settings import read_text
 from services.shared.emails.mailers import Attachment
@@ -42,6 +42,12 @@ class KnownPapers:
             if language not in self._by_language:
                 settings = await self._store.get(SETTINGS_KEY)
                 texts = {name: await read_text(self._store, name, language) for name in _ATTACHED}
-                files = tuple(Attachment(f"{name}.txt", found[0].text) for name, found in texts.items() if found)
+                files = tuple(_attachment(name, found[0]) for name, found in texts.items() if found)
                 self._by_language[language] = Papers(decode_settings(settings.value) if settings else None, files)
             return self._by_language[language]
+
+
+def _attachment(name: TextName, body: TextBody) -> Attachment:
+    if not body.is_html:
+        return Attachment(f"{name}.txt", body.text)
+    return Attachment(f"{name}.html", f'<!doctype html><html lang="{body.language}"><meta charset="utf-8">{body.text}')

@@ -15,6 +15,7 @@ not sent.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Final
@@ -183,7 +184,7 @@ class OrderEmails:
         of_shop = (await self._known.recent()).in_emails(self._templates.shop_url)
         message = self._templates.write(id_, kind, to, language, values | of_shop)
         translated = partial(self._templates.overlay.translated, self._templates.language_of(language))
-        files = tuple(Attachment(translated(one.name), one.text) for one in files)
+        files = tuple(Attachment(_file_name(one.name, translated), one.text) for one in files)
         await self._mailer.send(replace(message, attachments=files))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
@@ -227,3 +228,9 @@ def _keys_of(job: kvstore.Job) -> tuple[bytes, bytes]:
 def _failure(job: kvstore.Job, error: NotSent | OSError) -> Again | Park:
     log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
     return job_failure(error)
+
+
+def _file_name(name: str, translated: Callable[[str], str]) -> str:
+    """Return the translated name of an attachment. The catalogues have the names that end with `.txt`."""
+    stem, _, suffix = name.rpartition(".")
+    return f"{translated(f'{stem}.txt').removesuffix('.txt')}.{suffix}"

@@ -5,6 +5,7 @@
 | `identity` | `StoredShop` |
 | `logo` | a PNG file. It changes together with `identity`, which has its hash |
 | `text/{name}/{language}` | `StoredText` |
+| `title/{name}/{language}` | `StoredTitle`: the footer lists the pages without reading their texts |
 | `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`. It exists only with an email |
 | `unsent` | `Unsent` of `emails/owner.py`, with the cursor of all emails. Without it, old ones are sent again |
@@ -18,32 +19,40 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 import kvstore
 from services.contracts.addresses import EU_COUNTRIES
-from services.contracts.shop import Alarm, OwnerMailsBody, ShopBody, TextBody, TextName
+from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, TextBody
+from services.orders.records.damage import readable
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import revision_of
+from services.shared.store.records import record_of, revision_of
 
 IDENTITY_KEY: Final = b"orders/shop/identity"
 LOGO_KEY: Final = b"orders/shop/logo"
 TEXTS: Final = b"orders/shop/text/"
+TITLES: Final = b"orders/shop/title/"
 TEST_EMAIL_KEY: Final = b"orders/shop/test-mail"
 OWNER_KEY: Final = b"orders/shop/owner"
 UNSENT_KEY: Final = b"orders/shop/unsent"
 
 
 class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):
-    """`read_shop` derives `is_in_eu` and `charges_vat` from other records, and ignores their stored values."""
+    """`read_shop` derives `is_in_eu`, `charges_vat` and `pages` from other records, and ignores their stored values."""
 
 
 class StoredText(Struct, frozen=True, tag_field="v", tag=1):
     text: str
+    title: str = ""
+    is_html: bool = False
+
+
+class StoredTitle(PageLink, frozen=True, tag_field="v", tag=1):
+    pass
 
 
 class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
@@ -67,6 +76,7 @@ class StoredAlert(Struct, frozen=True, tag_field="v", tag=1):
 decode_alert = msgspec.json.Decoder(StoredAlert).decode
 decode_shop = msgspec.json.Decoder(StoredShop).decode
 decode_text = msgspec.json.Decoder(StoredText).decode
+decode_title = msgspec.json.Decoder(StoredTitle).decode
 decode_test_email = msgspec.json.Decoder(StoredTestEmail).decode
 
 
@@ -74,7 +84,7 @@ def alert_key(alarm: Alarm) -> bytes:
     return f"orders/shop/alarm/{alarm}".encode()
 
 
-def texts_of(name: TextName) -> bytes:
+def texts_of(name: str) -> bytes:
     return TEXTS + f"{name}/".encode()
 
 
@@ -83,8 +93,8 @@ def shop_in(record: kvstore.Record | None) -> ShopBody:
     return ShopBody(stored.name, stored.logo)
 
 
-async def read_text(store: kvstore.Client, name: TextName, language: str) -> tuple[TextBody, int] | None:
-    """Return a legal text and its revision. If the shop has it only in another language, return that one and 0. Return
+async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[TextBody, int] | None:
+    """Return a text and its revision. If the shop has it only in another language, return that one and 0. Return
     None if it has none. Raises `KvError`."""
     start = texts_of(name)
     reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
@@ -92,7 +102,7 @@ async def read_text(store: kvstore.Client, name: TextName, language: str) -> tup
     if not other:
         return None
     record = (own or other)[0]
-    body = TextBody(record.key.removeprefix(start).decode(), decode_text(record.value).text)
+    body = TextBody(record.key.removeprefix(start).decode(), *astuple(decode_text(record.value)))
     return body, record.mod_revision if own else 0
 
 
@@ -115,10 +125,13 @@ async def read_shop(store: kvstore.Client) -> ShopBody:
 
 
 async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
-    """Return the same as `read_shop`, and the revision of its last change. Raises `KvError`."""
-    records = identity, priced, invoicing = await store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
+    """Return the same as `read_shop`, and a version that changes with it. Raises `KvError`."""
+    reads = map(kvstore.Range, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
+    *found, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
+    records = identity, priced, invoicing = tuple(map(record_of, found))
+    pages = tuple(PageLink(*astuple(one)) for one in await readable(store, titles.records, decode_title))
     tables = decode_tables(priced.value) if priced else StoredTables()
     country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
     charges_vat = any(row.rate for row in tables.tax_rates)
-    shop = replace(shop_in(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat)
-    return shop, max(map(revision_of, records))
+    shop = replace(shop_in(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat, pages=pages)
+    return shop, sum(map(revision_of, (*records, *titles.records)))

@@ -13,6 +13,7 @@ from services.contracts.catalogue.products import TEXT_CHARS_MAX, ProductBody, e
 from services.contracts.catalogue.slugs import slugs_of
 from services.pages.routing import Moved, Page
 from services.pages.shop.product import read_categories
+from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 
@@ -42,6 +43,16 @@ async def to_category(visit: Visit) -> NoReturn:
     raise Moved(f"/?category={best.id}")
 
 
+async def to_page(visit: Visit) -> NoReturn:
+    """Lead to the owner's page of this name, or to ours for one of Shopify's policies."""
+    slug = _slug(visit).lower()
+    if any(one.name == slug for one in visit.shop.pages):
+        raise Moved(f"/pages/{slug}")
+    if slug not in _POLICIES:
+        raise Refusal("not_found", 404)
+    raise Moved(_POLICIES[slug])
+
+
 async def to_all_products(visit: Visit) -> NoReturn:
     raise Moved("/")
 
@@ -54,6 +65,15 @@ def _search(slug: str) -> Moved:
     return Moved(f"/?{urlencode({'q': slug.replace('-', ' ')})}", 302)
 
 
+_POLICIES: Final = {
+    "terms-of-service": "/terms",
+    "terms-of-sale": "/terms",
+    "refund-policy": "/returns",
+    "privacy-policy": "/privacy",
+    "legal-notice": "/imprint",
+    "contact-information": "/imprint",
+    "shipping-policy": "/shipping-and-payment",
+}
 _SLUG: Final = f"{{slug:[^/]{{1,{TEXT_CHARS_MAX}}}}}"
 # WordPress may put index.php/ first. A language is such as de/, en-gb/, es-419/ or zh-hans/.
 _PREFIX: Final = "{prefix:(?:index[.]php/)?(?:[a-z]{2}(?:-[A-Za-z0-9]{2,4})?/)?}"
@@ -66,5 +86,6 @@ _PATHS: Final = {
     f"collections/{_SLUG}{{tag:(?:/[^/]+)?}}": to_category,
     f"{{base:product|produkt|shop}}/{_PARENTS}{_SLUG}": to_product,
     f"{{base:product-category|produkt-kategorie}}/{_PARENTS}{_SLUG}": to_category,
+    f"{{base:pages|policies}}/{_SLUG}": to_page,
 }
 PAGES: Final = [Page(f"/{_PREFIX}{path}{_END}", show, shared=()) for path, show in _PATHS.items()]

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from services.contracts.catalogue.product_lists import SitemapPart
 from services.contracts.catalogue.products import escaped
+from services.contracts.shop import TextName
 from services.pages.routing import Page
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
@@ -35,8 +36,13 @@ async def read_robots(visit: Visit) -> web.Response:
 
 async def read_index(visit: Visit) -> web.Response:
     first = await visit.orders.get("/v1/catalogue/sitemap/1", SitemapPart)
-    names = ("categories", *range(1, first.parts + 1))
+    names = ("pages", "categories", *range(1, first.parts + 1))
     return _xml(visit, "sitemapindex", "sitemap", (f"/sitemaps/{name}.xml" for name in names))
+
+
+async def list_pages(visit: Visit) -> web.Response:
+    own = (f"/pages/{one.name}" for one in visit.shop.pages_in(visit.reader.language))
+    return _xml(visit, "urlset", "url", [*own, *(f"/{name}" for name in TextName)])
 
 
 async def list_categories(visit: Visit) -> web.Response:
@@ -58,6 +64,7 @@ def _xml(visit: Visit, root: str, tag: str, paths: Iterable[str]) -> web.Respons
 PAGES: Final = [
     Page("/robots.txt", read_robots, is_file=True),
     Page("/sitemap.xml", read_index, is_file=True),
+    Page("/sitemaps/pages.xml", list_pages, is_file=True),
     Page("/sitemaps/categories.xml", list_categories, is_file=True),
     Page("/sitemaps/{part:[1-9][0-9]{0,4}}.xml", list_products, is_file=True),
 ]

@@ -1,22 +1,44 @@
-"""The shop's legal pages and its logo. The owner provides them in the back office (`staff/setup.py`)."""
+"""The shop's legal texts, the owner's other pages, and the logo. The owner provides them in the back office (`staff/setup.py`)."""
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from aiohttp import web
+from markupsafe import Markup
 
-from services.contracts.shop import TextBody, TextName, logo_hash
+from services.contracts.catalogue.descriptions import clean_html
+from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName, logo_hash
 from services.pages.rendering import IMAGE_CACHING, View
-from services.pages.routing import Page
+from services.pages.routing import Moved, Page
+from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import LEGAL_TEXTS
 
 
-async def _show(name: TextName, visit: Visit) -> View:
+async def _show(name: str, visit: Visit) -> View:
     found = await visit.orders.find(f"/v1/shop/texts/{name}/{visit.reader.language}", TextBody)
-    return View("shop/terms.html", canonical=f"/{name}", heading=visit.reader.text(LEGAL_TEXTS[name][0]), found=found)
+    if name in LEGAL_TEXTS:
+        path, heading = f"/{name}", visit.reader.text(LEGAL_TEXTS[name][0])
+    elif found is not None:
+        path, heading = f"/pages/{name}", found.title
+    else:
+        raise Refusal("not_found", 404)
+    html = _cleaned(found.text) if found and found.is_html else None
+    return View("shop/terms.html", canonical=path, heading=heading, found=found, html=html)
+
+
+@lru_cache(PAGES_MAX)  # the parser is slow for thousands of open tags
+def _cleaned(text: str) -> Markup:
+    """Sanitise a text once more, so that a compromised order service cannot put a form into a page."""
+    return Markup(clean_html(text))  # noqa: S704
+
+
+async def show_page(visit: Visit) -> View:
+    if (name := visit.part("name")) in LEGAL_TEXTS:
+        raise Moved(f"/{name}")
+    return await _show(name, visit)
 
 
 async def read_logo(visit: Visit) -> web.Response:
@@ -29,5 +51,6 @@ async def read_logo(visit: Visit) -> web.Response:
 
 PAGES: Final = [
     *(Page(f"/{name}", partial(_show, name), shared=()) for name in TextName),
+    Page(f"/pages/{{name:{PAGE_NAME}}}", show_page, shared=()),
     Page("/logo", read_logo, shared=("v",), is_file=True),
 ]

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+from anyascii import anyascii
 
 from services.contracts import credit
 from services.contracts.shop import (
     NAME_CHARS_MAX,
+    PAGE_NAME,
     TEXT_CHARS_MAX,
     Budget,
     MailDelivery,
@@ -105,8 +110,15 @@ def _text_path(visit: Visit) -> str:
     return f"{_SHOP}/texts/{visit.part('name')}/{visit.part('language')}"
 
 
+async def add_page(visit: Visit) -> str:
+    """Lead to the editor of a new page. Its name is made from its title, unless the owner has chosen one."""
+    words = re.findall("[a-z0-9]+", anyascii(visit.text("name") or visit.text("title")).lower())
+    name = "-".join(words)[:NAME_CHARS_MAX] or "page"
+    return f"/staff/setup/{name}/{visit.reader.language}?{urlencode({'title': visit.text('title')})}"
+
+
 async def show_text(visit: Visit) -> View:
-    text, etag = "", _NO_TEXT
+    found, etag = TextBody("", "", visit.parameter("title")), _NO_TEXT
     try:
         reply = await visit.orders.send("GET", _text_path(visit))
     except Refusal as refusal:
@@ -114,26 +126,27 @@ async def show_text(visit: Visit) -> View:
             raise
     else:
         etag = reply.headers["ETag"]
-        text = "" if etag == _NO_TEXT else reply.decoded(TextBody).text
-    return View("staff/text.html", text=text, etag=etag, chars_max=TEXT_CHARS_MAX)
+        found = found if etag == _NO_TEXT else reply.decoded(TextBody)
+    return View("staff/text.html", found=found, etag=etag, chars_max=TEXT_CHARS_MAX, title_max=NAME_CHARS_MAX)
 
 
 async def save_text(visit: Visit) -> str:
     etag, text = visit.header_value("etag"), visit.text("text")
     headers = {"If-None-Match": "*"} if etag == _NO_TEXT else {"If-Match": etag}
-    method, body = ("PUT", {"text": text}) if text else ("DELETE", None)
+    method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
     await visit.orders.send(method, _text_path(visit), body, headers=headers)
     visit.say(N_("Your changes are saved."))
     return "/staff/setup"
 
 
-_TEXT_PAGE: Final = f"/staff/setup/{{name:{'|'.join(TextName)}}}/{{language:[a-z][a-z]}}"
+_TEXT_PAGE: Final = f"/staff/setup/{{name:{PAGE_NAME}}}/{{language:[a-z][a-z]}}"
 _ACTIONS: Final = {
     "name": save_name,
     "no-logo": remove_logo,
     "mail": send_test_email,
     "owner": save_owner_emails,
     "budget": save_budget,
+    "new-page": add_page,
 }
 PAGES: Final = [
     Page("/staff/setup", show_setup, Who.STAFF, _ACTIONS),

@@ -28,7 +28,7 @@ TEMPLATE_FAILED: Final = "mail_template"
 
 
 class Attachment(Struct, frozen=True):
-    """A text file in an email."""
+    """A text file in an email. It is HTML if `name` ends with `.html`."""
 
     name: str
     text: str

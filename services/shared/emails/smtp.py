@@ -183,7 +183,8 @@ class SmtpMailer:
 
 @lru_cache(8)  # all confirmations in one language have the same files
 def _files(attachments: tuple[Attachment, ...]) -> bytes:
-    return b"".join(_FILE % (quote(one.name, safe="").encode(), _part(b"plain", one.text)) for one in attachments)
+    parts = ((one.name, _part(b"html" if one.name.endswith(".html") else b"plain", one.text)) for one in attachments)
+    return b"".join(_FILE % (quote(name, safe="").encode(), part) for name, part in parts)
 
 
 def _part(subtype: bytes, content: str) -> bytes:

@@ -14,6 +14,7 @@ from services.admin.audit.run import audit
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import input_of
 from services.orders.catalogue.search import search
+from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.services.orders.catalogue.test_product_search import fill
 from tests.services.pages.conftest import Pages
@@ -89,7 +90,8 @@ async def test_the_sitemap_has_each_product_for_sale_once(pages: Pages, monkeypa
     await pages.serve(public_url=ORIGIN)
     guest = await pages.guest()
     assert f"Sitemap: {ORIGIN}/sitemap.xml\n" in (await guest.open("/robots.txt")).html
-    categories, *parts = [await listed(path) for path in await listed("/sitemap.xml")]
+    texts, categories, *parts = [await listed(path) for path in await listed("/sitemap.xml")]
+    assert "/terms" in texts
     assert set(categories) == {"/", *(f"/?category={one}" for one in ids.values())}
     handles = [[path.removeprefix("/products/") for path in part] for part in parts]
     assert handles == [["a-cup", "%3C%26%3E", "cup"], ["spade", "%C3%A9clair-recipe"], ["hoodie"]]
@@ -147,3 +149,20 @@ async def test_the_addresses_of_shopify_and_woocommerce_lead_to_ours(pages: Page
     for slug in ("%ff", "%0d%0aA:b", "%2F%2Fevil.example", "%00", "a%20b"):
         for base in ("product", "collections"):
             assert (await response_to(guest, f"/{base}/{slug}")).startswith("302 /?q=")
+
+
+async def test_the_owner_adds_a_page_that_old_addresses_lead_to(pages: Pages) -> None:
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
+    await admin.submit("new-page", {"title": "Über <uns>"})
+    text = '<h2>Us</h2><ol start="3"><li><a href="/terms" onclick="x()">Terms</a></ol><script>x()</script><form>'
+    await admin.submit("save", {"text": text + '<a href="javascript:x()">Run</a>'})
+    guest = await (await pages.guest(**{"Accept-Language": "zh"})).open("/pages/uber-uns")
+    assert (guest.text("h1"), guest.text("footer a[href='/pages/uber-uns']")) == ("Über <uns>", "Über <uns>")
+    assert guest.text("article ol[start='3'] a[href='/terms']") == "Terms"
+    assert "x()" not in guest.html
+    assert guest.page.select("article form") == []
+    assert "/pages/uber-uns<" in (await guest.open("/sitemaps/pages.xml")).html
+    moved = {"/de/pages/uber-uns": "301 /pages/uber-uns", "/policies/refund-policy": "301 /returns", "/pages/no": "404"}
+    assert {path: await response_to(guest, path) for path in moved} == moved
+    await (await admin.open("/staff/setup/uber-uns/en")).submit("save", {"text": ""})
+    assert admin.page.select("footer a[href='/pages/uber-uns']") == []
