@@ -24,7 +24,6 @@ from msgspec.structs import astuple, replace
 import kvstore
 from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, TextBody
-from services.orders.records.damage import readable
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.shared.events.records import UNKNOWN_GRANT, Grant
@@ -129,7 +128,7 @@ async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
     reads = map(kvstore.Range, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
     *found, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
     records = identity, priced, invoicing = tuple(map(record_of, found))
-    pages = tuple(PageLink(*astuple(one)) for one in await readable(store, titles.records, decode_title))
+    pages = tuple(PageLink(*astuple(decode_title(one.value))) for one in titles.records)
     tables = decode_tables(priced.value) if priced else StoredTables()
     country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
     charges_vat = any(row.rate for row in tables.tax_rates)

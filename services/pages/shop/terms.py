@@ -1,4 +1,4 @@
-"""The shop's legal texts, the owner's other pages, and the logo. The owner provides them in the back office (`staff/setup.py`)."""
+"""The legal texts, the owner's other pages, and the logo. The owner edits them in `staff/setup.py`."""
 
 from __future__ import annotations
 
