@@ -174,7 +174,7 @@ def _sums(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
         by_hand = {one.attempt for one in case.payments if one.flow in BY_HAND}
         outside = sum(one.amount for one in refunds if one.state == "settled_outside" and one.attempt not in by_hand)
         expected["paid elsewhere"] = -outside - sum(one.amount for one in refunds if one.to_credit)
-        charges = {(one.provider, one.charge) for one in case.payments}
+        charges = {(one.provider, one.charge) for one in case.payments if one.captured}
         elsewhere = (one for one in documents if (one.provider, one.charge) not in charges)
         found["paid elsewhere"] = sum(_KINDS[one.kind][1] * one.amount for one in elsewhere)
     for name in sorted(expected.keys() | found.keys()):
