@@ -112,6 +112,8 @@ def _text_path(visit: Visit) -> str:
 
 async def add_page(visit: Visit) -> str:
     """Lead to the editor of a new page. Its name is made from its title, unless the owner has chosen one."""
+    if len(visit.text("title")) > NAME_CHARS_MAX or not visit.text("title").isprintable():
+        raise Refusal("invalid_body", 422)
     words = re.findall("[a-z0-9]+", anyascii(visit.text("name") or visit.text("title")).lower())
     name = "-".join(words)[:NAME_CHARS_MAX] or "page"
     return f"/staff/setup/{name}/{visit.reader.language}?{urlencode({'title': visit.text('title')})}"

@@ -53,6 +53,7 @@ async def test_no_write_ignores_a_condition(store: kvstore.Client, tmp_path: Pat
                     operation = operations[method]
                     parameters = {one["name"]: one["schema"] for one in operation.get("parameters", ())}
                     values = {name: example(parameters[name], document, name) for name in re.findall("{(.+?)}", path)}
+                    values |= {"name": "terms"} if "/texts/" in path else {}
                     url = path.format(**values | {"id": ids.get(path.partition("/{id}")[0], values.get("id"))})
                     body, expected = None, "precondition_unsupported"
                     if "If-Match" in parameters:
