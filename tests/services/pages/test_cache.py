@@ -80,9 +80,6 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
     form.add_field("logo", saved(plain(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
-    form = aiohttp.FormData((await admin.open("/staff/home")).fields("save", {"banner": None}))
-    form.add_field("banner", saved(plain(RED)), filename="banner.png")
-    banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
     category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
     await (await admin.open("/staff/setup/about/en")).submit("save", {"title": "About us", "text": "We sell tea."})
     values = {
