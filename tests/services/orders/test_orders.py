@@ -270,6 +270,7 @@ async def test_an_order_with_its_payment_costs_one_round_trip(shop: Shop, monkey
 
 
 async def test_demand_for_a_product_in_several_lines_is_summed(shop: Shop) -> None:
+    await shop.stock(await shop.staff(), "other", 100)  # an order for the whole shop would reserve nothing
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]
