@@ -7,14 +7,15 @@ import hashlib
 import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import aiohttp
 import msgspec
 import structlog
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from services.contracts.catalogue.obstacles import Survey
+from services.shared.colours import text_on
 from services.shared.emails.writing import SHOP_NAME
 from services.shared.http.connections import outgoing
 from services.shared.store.ids import Timestamp
@@ -30,6 +31,9 @@ _BODY_BYTES_MAX: Final = 64 * 1024
 
 log = structlog.get_logger("services")
 
+# The pattern also protects the stylesheet and the emails, into which a colour is written.
+Colour = Annotated[str, Meta(pattern=r"\A(#[0-9a-fA-F]{6})?\Z", description="Empty, or #rrggbb.", examples=["#8a2b52"])]
+
 
 class PageLink(Struct, frozen=True):
     """A page of the owner in one language, without its text."""
@@ -40,7 +44,8 @@ class PageLink(Struct, frozen=True):
 
 
 class ShopBody(Struct, frozen=True):
-    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty.
+    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty. `colour` is that of
+    buttons and links, or empty for the default. A logo replaces the name, unless `shows_name` is true.
 
     `is_in_eu` follows from the shop's country in the price tables, or else from the seller's address. `charges_vat` is
     true if the tables have a tax rate above 0.
@@ -48,6 +53,8 @@ class ShopBody(Struct, frozen=True):
 
     name: str = ""
     logo: str = ""
+    colour: Colour = ""
+    shows_name: bool = False
     is_in_eu: bool = False
     charges_vat: bool = False
     pages: tuple[PageLink, ...] = ()
@@ -70,6 +77,9 @@ class ShopBody(Struct, frozen=True):
     def in_emails(self, shop_url: str) -> dict[str, str]:
         """Return the values for the templates of emails. Without a name, an email has that of its sender."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
+        if self.colour:
+            values |= {"shop_colour": self.colour, "shop_on_colour": text_on(self.colour)}
+        values["shop_shows_name"] = "yes" if self.shows_name else ""
         return {name: value for name, value in values.items() if value}
 
 

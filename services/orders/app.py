@@ -22,6 +22,7 @@ from services.orders.api.api_keys import ApiKeyEndpoints
 from services.orders.api.carts import CartApi
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.fulfilment import FulfilmentEndpoints
+from services.orders.api.home import HomeApi
 from services.orders.api.import_export import TransferApi
 from services.orders.api.invoices import InvoiceApi
 from services.orders.api.orders import OrderEndpoints
@@ -167,6 +168,7 @@ def create_app(
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
     api.add(ShopApi(store, known, methods, survey, settings.mailer, settings.templates), tag="The shop")
+    api.add(HomeApi(store, search, images), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")

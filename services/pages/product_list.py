@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from services.contracts.catalogue.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
 from services.contracts.catalogue.products import PRICE_MAX
@@ -64,7 +65,7 @@ async def read_listing(visit: Visit, **filters: str | None) -> Listing:
             break
         cursor = page.next_cursor
     return Listing(
-        ProductList(products, page.has_more, page.next_cursor, page.count, page.categories),
+        replace(page, data=products),
         [(one.value, visit.reader.text(text)) for one, text in _SORTS.items() if words or one is not Sort.RELEVANCE],
         products[0].currency if products else currency,
         [name for name, price in prices.items() if price is None],

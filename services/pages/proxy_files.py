@@ -12,6 +12,7 @@ this cache, and its options keep the proxy from following links.
 from __future__ import annotations
 
 import asyncio
+import gzip
 import re
 import secrets
 import shutil
@@ -43,8 +44,9 @@ def copying_to(directory: Path) -> Middleware:
             return response
         period = int(time.time()) // PERIOD_S
         if isinstance(response, web.Response) and isinstance(response.body, bytes) and period != failed_period:
+            body = gzip.decompress(response.body) if "Content-Encoding" in response.headers else response.body
             try:
-                await asyncio.to_thread(_write, directory, period, path[1:], response.body)
+                await asyncio.to_thread(_write, directory, period, path[1:], body)
             except OSError as error:
                 failed_period = period
                 log.warning("the file cache takes no more files, so the pages serve them", error=str(error))

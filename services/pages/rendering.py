@@ -1,7 +1,7 @@
 """Turns a template and its values into HTML.
 
-A page loads one more file: the stylesheet, whose address changes with its content. The script stands in the page, and
-the Content-Security-Policy names its hash. So a live page needs three requests: itself, the stylesheet, and its stream.
+A page loads one more file: the stylesheet, whose address changes with its content. Scripts stand in the page, and
+the Content-Security-Policy names their hashes. A live page needs three requests: itself, the stylesheet and its stream.
 """
 
 from __future__ import annotations
@@ -24,32 +24,45 @@ from jinja2.runtime import Macro
 from markupsafe import Markup, escape
 from msgspec import Struct
 
+from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.catalogue import obstacles
 from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import ProductBody
 from services.contracts.currencies import decimal_text
 from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
+from services.contracts.shop import KnownShop
 from services.pages import plots, waits, wording
+from services.pages.compression import accepts_gzip, gzipped, may_compress_secrets, segment
 from services.pages.visitor.localization import language_name
 from services.pages.visitor.visit import Site, Visit
+from services.shared.colours import readable, text_on
+from services.shared.emails.writing import SHOP_COLOUR
 from services.shared.overlay import OverlaidTemplates, Overlay
 from services.shared.untrusted_files import open_inside
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"
-_SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
+_STYLE: Final = (_STATIC / "style.css").read_bytes()
+_SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # `--soft`, light and dark: links have the least contrast on it
+
+
+def _script(name: str) -> str:
+    """Return a script without its lines of comment and its indentation, because it is repeated in each page."""
+    lines = (line.strip() for line in (_STATIC / name).read_text(encoding="utf-8").splitlines())
+    return "\n".join(line for line in lines if line and not line.startswith("//"))
+
+
+_PAGE_SCRIPT: Final = _script("page.js")
+_SCRIPT: Final = _script("live.js")
 # The form may have a field named "submit", which would hide the method.
 _RETRY_SCRIPT: Final = (
     "const f=document.forms[0];setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
 )
 _SCRIPT_HASHES: Final = " ".join(
-    f"'sha256-{base64.b64encode(hashlib.sha256(one.encode()).digest()).decode()}'" for one in (_SCRIPT, _RETRY_SCRIPT)
+    f"'sha256-{base64.b64encode(hashlib.sha256(one.encode()).digest()).decode()}'"
+    for one in (_PAGE_SCRIPT, _SCRIPT, _RETRY_SCRIPT)
 )
-# Only a larger page is compressed, such as an order of 250 lines. The size of a compressed page can betray its secrets
-# to somebody who listens to the network and can put text into the page (BREACH). A page repeats the parameters of
-# its address, and a stranger's link can choose them. So a page with parameters is never compressed.
-_PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": (
@@ -58,6 +71,7 @@ _HEADERS: Final = {
     ),
     "Referrer-Policy": "same-origin",  # the bank does not learn the address of the order
 }
+_GZIP_HEADERS: Final = _HEADERS | {"Content-Encoding": "gzip"}
 # The address of an image changes with its content. A CDN still asks again each hour, so that a deleted one disappears.
 IMAGE_CACHING: Final = "public, max-age=31536000, s-maxage=3600, immutable"
 # It stands around the name of a personal part while a shared page is made. No text can forge it: it never leaves this
@@ -65,20 +79,37 @@ IMAGE_CACHING: Final = "public, max-age=31536000, s-maxage=3600, immutable"
 _MARK: Final = f"<{secrets.token_hex(16)}>"
 
 
-class SharedHtml(NamedTuple):
-    """A page as a visitor without a cookie gets it. `parts` has the start and the end of each personal part in it, with
-    the name and the arguments of its macro."""
+class SharedHtml:
+    """A page for all visitors. `texts` are its shared parts. Between them are the personal parts, each of which `calls`
+    gives as the name and the arguments of its macro. `visit` is that of a visitor without a cookie."""
 
-    anonymous: bytes
-    parts: tuple[tuple[int, int, list[str]], ...]
+    def __init__(self, texts: list[bytes], calls: list[list[str]], visit: Visit) -> None:
+        self._texts, self._calls = texts, calls
+        self._segments = [segment(text) for text in texts]
+        self._anonymous_parts = self._parts(visit)
+        self._anonymous_gzipped = self._body(self._anonymous_parts, is_gzip=True)
+        self.size_bytes = sum(map(len, (*texts, *self._segments, *self._anonymous_parts, self._anonymous_gzipped)))
 
-    def for_visitor(self, visit: Visit) -> bytes:
-        """Return the page with the personal parts of this visitor."""
-        chunks, done = [], 0
-        for start, end, call in self.parts:
-            chunks += [self.anonymous[done:start], _render_part(visit, *call).encode()]
-            done = end
-        return b"".join([*chunks, self.anonymous[done:]])
+    def response(self, request: web.Request, visit: Visit | None = None) -> web.Response:
+        """Return the page with the personal parts of `visit`, or with those of a visitor without a cookie."""
+        is_gzip = accepts_gzip(request)
+        if visit is None and is_gzip:
+            return _html_response(self._anonymous_gzipped, is_gzip)
+        parts = self._anonymous_parts if visit is None else self._parts(visit)
+        return _html_response(self._body(parts, is_gzip=is_gzip), is_gzip)
+
+    def _parts(self, visit: Visit) -> list[bytes]:
+        return [_render_part(visit, *call).encode() for call in self._calls]
+
+    def _body(self, parts: list[bytes], *, is_gzip: bool) -> bytes:
+        plain = b"".join(_interleaved(self._texts, parts))
+        if not is_gzip:
+            return plain
+        return gzipped(plain, _interleaved(self._segments, [segment(part, is_secret=True) for part in parts]))
+
+
+def _interleaved(outer: list[bytes], inner: list[bytes]) -> list[bytes]:
+    return [*(one for pair in zip(outer[:-1], inner, strict=True) for one in pair), outer[-1]]
 
 
 class View:
@@ -95,30 +126,24 @@ class View:
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
         name, values = self._template, {**self._values, "visit": visit, "reader": visit.reader, "notice": notice}
+        values["style_path"] = _style(visit.site.overlay, visit.shop.colour).path
         templates = _templates(visit.reader.language, visit.site.overlay)
         page = templates.render(name, lambda jinja: jinja.get_template(name).render(values))
         return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
 
     def shared_html(self, visit: Visit) -> SharedHtml:
         """Return the page for a visit that `Visit.for_everybody` has made."""
-        page, *others = self.html(visit).split(_MARK.encode())
-        parts = []
-        for marked, following in zip(others[::2], others[1::2], strict=True):
-            call = marked.decode().split(" ", 1)
-            part = _render_part(visit, *call).encode()
-            parts.append((len(page), len(page) + len(part), call))
-            page += part + following
-        return SharedHtml(page, tuple(parts))
+        chunks = self.html(visit).split(_MARK.encode())
+        return SharedHtml(chunks[::2], [call.decode().split(" ", 1) for call in chunks[1::2]], visit)
 
     def response(self, visit: Visit, status: int = 200) -> web.Response:
-        return html_response(visit.request, self.html(visit), status)
+        body = self.html(visit)
+        is_gzip = accepts_gzip(visit.request) and may_compress_secrets(visit.request, len(body))
+        return _html_response(gzipped(body) if is_gzip else body, is_gzip, status)
 
 
-def html_response(request: web.Request, body: bytes, status: int = 200) -> web.Response:
-    response = web.Response(body=body, status=status, headers=_HEADERS)
-    if len(body) > _PLAIN_BYTES_MAX and not request.query_string:
-        response.enable_compression()
-    return response
+def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Response:
+    return web.Response(body=body, status=status, headers=_GZIP_HEADERS if is_gzip else _HEADERS)
 
 
 def waiting_response(visit: Visit, status: int, retry_s: int, form: Mapping[str, str]) -> web.Response:
@@ -153,18 +178,37 @@ def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
         return Markup()  # the overlay's part has failed, which `render` has logged, and we have no such part
 
 
-@cache
-def _style(overlay: Overlay) -> tuple[str, bytes]:
-    """Return the address and the content of the stylesheet. The overlay's rules come last, so they win."""
-    style = (_STATIC / "style.css").read_bytes() + overlay.style.encode()
-    return f"/style-{hashlib.sha256(style).hexdigest()[:12]}.css", style
+class _Style(NamedTuple):
+    path: str
+    plain: bytes
+    gzipped: bytes
 
 
-async def read_style(overlay: Overlay, request: web.Request) -> web.Response:
-    """Respond with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
-    path, style = _style(overlay)
-    kept = "public, max-age=31536000, immutable" if request.path == path else "no-store"
-    return web.Response(body=style, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
+@lru_cache(16)  # the owner may try any number of colours
+def _style(overlay: Overlay, colour: str) -> _Style:
+    """Return the stylesheet with the shop's colour, which may be empty. The overlay's rules come last, so they win."""
+    style = _STYLE + (_colour_rules(colour) if colour else "").encode() + overlay.style.encode()
+    return _Style(f"/style-{hashlib.sha256(style).hexdigest()[:12]}.css", style, gzipped(style))
+
+
+def _colour_rules(colour: str) -> str:
+    """Return the CSS for the shop's colour. Buttons get it unchanged, and links get a readable shade of it."""
+    light, dark = (readable(colour, background) for background in _SOFT_BACKGROUNDS)
+    return (
+        f":root {{ --brand: {colour}; --on-brand: {text_on(colour)}; --accent: {light}; }}\n"
+        f"@media (prefers-color-scheme: dark) {{ :root {{ --accent: {dark}; }} }}\n"
+    )
+
+
+async def read_style(overlay: Overlay, known: KnownShop, request: web.Request) -> web.Response:
+    """Respond with the stylesheet. After an upgrade or a change of the colour, a page may ask for another version,
+    and must not keep this one."""
+    style = _style(overlay, known.shop.colour)
+    kept = "public, max-age=31536000, immutable" if request.path == style.path else "no-store"
+    headers = {"Cache-Control": kept, "Vary": "Accept-Encoding", "Content-Type": "text/css; charset=utf-8"}
+    if accepts_gzip(request):
+        return web.Response(body=style.gzipped, headers=headers | {"Content-Encoding": "gzip"})
+    return web.Response(body=style.plain, headers=headers)
 
 
 async def read_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
@@ -189,7 +233,8 @@ def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
 
 @lru_cache(64)  # the page of an order has a list of 250 countries
 def _options(options: tuple[tuple[str, str], ...]) -> Markup:
-    return Markup().join(Markup('<option value="{}">{}</option>').format(*option) for option in options)
+    option = Markup('<option value="{}">{}</option>')
+    return Markup().join(option.format(value, text or "–") for value, text in options)
 
 
 def _translator(translated: Callable[[str], str]) -> Callable[..., Markup]:
@@ -230,7 +275,9 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         TEMPLATES,
         _is_exposed,
         _=_translator(partial(overlay.translated, language)),
-        style_path=_style(overlay)[0],
+        default_colour=SHOP_COLOUR,
+        eu_countries=" ".join(sorted(EU_COUNTRIES)),
+        page_script=Markup(_PAGE_SCRIPT),  # noqa: S704  # our own file
         script=Markup(_SCRIPT),  # noqa: S704  # our own file
         retry_script=Markup(_RETRY_SCRIPT),  # noqa: S704  # a constant
         languages={code: language_name(code) for code in sorted(overlay.languages)},

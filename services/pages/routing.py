@@ -145,7 +145,7 @@ class Router:
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
         """Return the routes of these pages, of the stylesheet and static files, and of all other addresses."""
-        routes = [web.get("/style-{hash}.css", partial(read_style, self._site.overlay))]
+        routes = [web.get("/style-{hash}.css", partial(read_style, self._site.overlay, self._backends.known_shop))]
         routes.append(web.get("/static/{name:.+}", partial(read_static, self._site.overlay)))
         for page in (*pages, Page("/{other:.*}", _no_such_page)):
             routes.append(web.route("*", page.path, partial(self._serve, page)))

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 from aiohttp import web
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from services.pages.rendering import SharedHtml, View, html_response
+from services.pages.rendering import SharedHtml, View
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.localization import negotiate
@@ -27,7 +27,7 @@ T = TypeVar("T")
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Query = tuple[tuple[str, str], ...]
 
-# A list has some 15 KB and a product 6 KB. That is room for about as many pages as a process can make in their TTL.
+# Room for about a thousand lists or products, each plain and compressed. A process makes few more within their TTL.
 _PAGE_REGION_BYTES: Final = 32 * 2**20
 _FILE_REGION_BYTES: Final = 128 * 2**20  # the small and the large image of about 1,000 products with photos
 # A deleted image must be gone within five minutes, and a proxy's copy may last `proxy_files.PERIOD_S` longer than this.
@@ -57,7 +57,7 @@ class SharedPages:
 
     async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
         """Return a page for a visitor without a cookie. A CDN may keep it."""
-        response = html_response(request, (await self._html(show, names, request, "")).anonymous)
+        response = (await self._html(show, names, request, "")).response(request)
         if self._site.has_cache:
             response.headers.update(_FOR_A_CDN)
         return response
@@ -65,7 +65,7 @@ class SharedPages:
     async def personal(self, show: Show, names: Sequence[str], visit: Visit) -> web.Response:
         """Return a page with the personal parts of a visitor."""
         html = await self._html(show, names, visit.request, visit.memory.language)
-        return html_response(visit.request, html.for_visitor(visit))
+        return html.response(visit.request, visit)
 
     async def file(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
         """Return a file. It is cached only if its response says that it is public."""
@@ -103,7 +103,7 @@ class SharedPages:
             assert isinstance(view, View), "a shared page redirects by raising `Moved`"
             html, address = view.shared_html(visit), str(visit.request.rel_url)
             region = Region.CANONICAL if address == view.canonical else Region.OTHER
-            size_bytes = len(html.anonymous) + 4 * len(address)  # a character of the key has up to four bytes
+            size_bytes = html.size_bytes + 4 * len(address)  # a character of the key has up to four bytes
             return Entry(html, size_bytes, None if visit.unavailable else region)
 
         reader = negotiate(request.headers.get("Accept-Language", ""), language, self._site.overlay.languages)

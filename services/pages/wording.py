@@ -382,7 +382,9 @@ REFUSALS: Final = {
 _FIELD_ERRORS: Final = {
     "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
     "invalid_percent": N_("Type a number such as 19 or 5.5."),
-    "invalid_countries": N_("One of these is not the code of a country. The United Kingdom is GB."),
+    "invalid_countries": N_("Choose the countries from the list."),
+    "no_such_product": N_("No product for sale has this name or SKU."),
+    "too_many_featured": N_("The list is full. Remove an entry first."),
     "rate_twice": N_("One of these countries has a rate of this class with the same start already."),
     "taxed_export": N_("A country has either tax rates, or is for export."),
     "period_too_long": N_("Choose a shorter period."),

@@ -11,6 +11,7 @@ from services.orders.emails.owner import decode_unsent
 from services.orders.fulfilment.blocked_customers import BLOCKED, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
 from services.orders.records.backups import BACKUP_KEY, decode_backup
+from services.orders.records.home import BANNER_KEY, HOME_KEY, StoredHome, decode_home
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import RESTORE_KEY, decode_restore
 from services.orders.records.settings import (
@@ -28,7 +29,7 @@ from services.orders.records.settings import (
 )
 from services.orders.staff.api_keys import API_KEYS, decode_api_key
 
-LOGO: Final = declare("shop_logo", "The shop has the file of the logo that it names, and no other.")
+LOGO: Final = declare("shop_logo", "The shop has the files of the logo and the banner that it names, and no others.")
 EMAIL_CURSOR: Final = declare(
     "email_cursor", "The emails follow the log of events: their cursor skips no future event, and no deleted one."
 )
@@ -41,6 +42,11 @@ async def check_shop(view: View) -> None:
     found = "" if logo is None else logo_hash(logo.value)
     if shop is not None and shop.logo != found:
         view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
+    settings, banner = await view.get([HOME_KEY, BANNER_KEY])
+    home = StoredHome() if settings is None else view.decode(decode_home, settings)
+    found = "" if banner is None else logo_hash(banner.value)
+    if home is not None and home.banner != found:
+        view.findings.add(LOGO, BANNER_KEY, home.banner or "no banner", found or "no banner")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
     async for record in view.scan(TITLES):

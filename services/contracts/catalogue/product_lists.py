@@ -60,10 +60,12 @@ class ProductList(Struct, frozen=True):
     """One page of products. If `has_more` is true, `next_cursor` leads to the next page. `count` is the number of
     products on all pages; it is null with `in_stock`, and in a partial list. `categories` is a menu in the order of
     the tree: the top categories, and those directly below the chosen category and below its ancestors. It leaves out
-    other categories in which the search finds nothing."""
+    other categories in which the search finds nothing. `is_approximate` is true if no product has the words as they
+    were typed, and these products have words that differ by one typo."""
 
     data: list[ProductSummary]
     has_more: bool
     next_cursor: str | None
     count: int | None
     categories: list[CategoryCount]
+    is_approximate: bool = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import io
 import secrets
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
@@ -29,6 +29,7 @@ from services.contracts.shop import (
     AlarmBody,
     BackupBody,
     Budget,
+    Colour,
     KnownShop,
     MailDelivery,
     OwnerMailKind,
@@ -103,7 +104,11 @@ PageName = Annotated[
 
 
 class ShopInput(RequestBody, frozen=True):
+    """A field that is null or missing keeps its value."""
+
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE, examples=["Lamps"])]
+    colour: Colour | None = None
+    shows_name: bool | None = None
 
 
 class BudgetInput(RequestBody, frozen=True):
@@ -167,11 +172,12 @@ class ShopApi:
 
     @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
-        """Set the shop's name
+        """Set the shop's name and colour
 
-        All pages and emails have it after about ten seconds.
+        All pages and emails have them after about ten seconds.
         """
-        return await self._change_shop(call, [], name=body.name)
+        given = {name: value for name, value in asdict(body).items() if value is not None}
+        return await self._change_shop(call, [], **given)
 
     @get("/v1/shop/logo", {200: Media(_PNG)}, reads_token=False, problems=("not_found",))
     async def read_logo(self, call: Call) -> web.Response:
@@ -357,7 +363,7 @@ class ShopApi:
             return str(error) or type(error).__name__
         return ""
 
-    async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: str) -> web.Response:
+    async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             new = replace(shop_in(old), **fields)
             before, after = difference(shop_in(old), new, fields)

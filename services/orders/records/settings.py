@@ -6,6 +6,7 @@
 | `logo` | a PNG file. It changes together with `identity`, which has its hash |
 | `text/{name}/{language}` | `StoredText` |
 | `title/{name}/{language}` | `StoredTitle`: the footer lists the pages without reading their texts |
+| `home`, `banner` | see `home.py` |
 | `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`. It exists only with an email |
 | `unsent` | `Unsent` of `emails/owner.py`, with the cursor of all emails. Without it, old ones are sent again |
@@ -89,7 +90,7 @@ def texts_of(name: str) -> bytes:
 
 def shop_in(record: kvstore.Record | None) -> ShopBody:
     stored = StoredShop() if record is None else decode_shop(record.value)
-    return ShopBody(stored.name, stored.logo)
+    return ShopBody(stored.name, stored.logo, stored.colour, stored.shows_name)
 
 
 async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[TextBody, int] | None:

@@ -17,6 +17,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.catalogue.descriptions import plain_text
+from services.contracts.catalogue.product_lists import ProductList, ProductSummary
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
 from services.pages.rendering import IMAGE_CACHING, View
 from services.pages.routing import Moved, Page, redirect
@@ -29,6 +30,7 @@ from services.shared.http.admission import Stage
 
 _SUMMARY_CHARS_MAX: Final = 300  # search engines show less, and the page has the whole description
 _SUMMARY_HTML_CHARS: Final = 2000  # that a summary is made from. A whole description may cost more than its page
+_RELATED_SHOWN: Final = 4  # one row
 
 
 class Choice(NamedTuple):
@@ -82,6 +84,8 @@ async def show_product(visit: Visit) -> View:
     unpaid = await unpaid_order(visit) if chosen.available == 0 else None
     has_last_unit = unpaid and not unpaid.is_unreserved and any(line.sku == chosen.sku for line in unpaid.lines)
     shown = visit.parameter("image") or chosen.picture
+    deepest = max(product.categories, key=lambda category: len(category.path), default=None)
+    category_path, related = await asyncio.gather(_category_path(visit, deepest), _related(visit, product, deepest))
     return View(
         "shop/product.html",
         canonical=canonical,
@@ -90,7 +94,8 @@ async def show_product(visit: Visit) -> View:
         is_gone=wanted not in ("", chosen.sku),
         options=[(place, choices(variants, chosen, place)) for place in range(len(product.options))],
         image=min(product.pictures, key=lambda image: image.hash != shown, default=None),
-        category_path=await _category_path(visit, product),
+        category_path=category_path,
+        related=related,
         description=_cleaned(product.description),
         summary=_summary(product.description),
         unpaid=unpaid if has_last_unit else None,
@@ -110,9 +115,20 @@ def _cleaned(description: str) -> Markup:
     return Markup(re.sub(r"<(/?)h[1-6]\b", r"<\1h2", nh3.clean(description)))  # noqa: S704
 
 
-async def _category_path(visit: Visit, product: ProductBody) -> list[CategoryBody]:
-    """Return the product's deepest category with those above it, from the top down."""
-    deepest = max(product.categories, key=lambda category: len(category.path), default=None)
+async def _related(visit: Visit, product: ProductBody, category: CategoryBody | None) -> list[ProductSummary]:
+    """Return the newest other products of a category, those in stock first. Return none while the search is
+    unavailable or slow, because the product can be sold without them."""
+    if category is None:
+        return []
+    query = f"category={category.id}&sort=newest&limit={2 * _RELATED_SHOWN}&is_active=true&allow_partial=true"
+    reading = visit.setting(f"/v1/products?{query}", ProductList, is_always_cached=True)
+    found = await visit.optional(None, reading)
+    others = [one for one in found.data if one.id != product.id] if found else []
+    return sorted(others, key=lambda one: one.available == 0)[:_RELATED_SHOWN]
+
+
+async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[CategoryBody]:
+    """Return a category with those above it, from the top down."""
     if deepest is None or not deepest.parent_id:
         return [deepest] if deepest else []
     above = {deepest.path[:depth] for depth in range(len(deepest.path))}

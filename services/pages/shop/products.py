@@ -1,21 +1,34 @@
-"""The list of products."""
+"""The home page, and the lists of products."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 import msgspec
+from aiohttp import web
 from markupsafe import Markup
 
-from services.contracts.catalogue.product_lists import ProductSummary
+from services.contracts.catalogue.product_lists import ProductSummary, Sort
 from services.contracts.catalogue.products import escaped
 from services.contracts.currencies import decimal_text
+from services.contracts.home import HomeBody
+from services.contracts.shop import logo_hash
 from services.pages.product_list import PARAMETERS, read_listing
-from services.pages.rendering import View
+from services.pages.rendering import IMAGE_CACHING, View
 from services.pages.routing import Page
 from services.pages.shop import cart
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
+
+
+async def show_home(visit: Visit) -> View:
+    """Show the home page, or a list if the address has one of its parameters."""
+    if any(map(visit.parameter, PARAMETERS)):
+        return await show_products(visit)
+    listing = await read_listing(visit, is_active="true" if visit.is_staff else None, sort=Sort.NEWEST)
+    home, countries = await asyncio.gather(visit.setting("/v1/shop/home", HomeBody), cart.read_countries(visit))
+    return View("shop/products.html", canonical="/", home=home, listing=listing, category=None, countries=countries)
 
 
 async def show_products(visit: Visit) -> View:
@@ -26,7 +39,8 @@ async def show_products(visit: Visit) -> View:
         raise Refusal("not_found", 404)
     return View(
         "shop/products.html",
-        canonical=f"/?category={category.id}" if category else "/",
+        canonical=f"/?category={category.id}" if category else "/products",
+        home=None,
         listing=listing,
         category=category,
         countries=countries,
@@ -52,4 +66,15 @@ def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
     return Markup(data.decode().replace("<", r"\u003c"))  # noqa: S704  # without "<", no name can end the element
 
 
-PAGES: Final = [Page("/", show_products, shared=PARAMETERS)]
+async def read_banner(visit: Visit) -> web.Response:
+    """Pass the image of the home page on. A cached page may have the hash of an older one, and gets the present one."""
+    reply = await visit.orders.send("GET", "/v1/shop/banner")
+    headers = {"Cache-Control": IMAGE_CACHING if visit.parameter("v") == logo_hash(reply.body) else "no-cache"}
+    return web.Response(body=reply.body, content_type="image/webp", headers=headers)
+
+
+PAGES: Final = [
+    Page("/", show_home, shared=PARAMETERS),
+    Page("/products", show_products, shared=PARAMETERS),
+    Page("/banner", read_banner, shared=("v",), is_file=True),
+]

@@ -46,7 +46,8 @@ async def list_pages(visit: Visit) -> web.Response:
 
 
 async def list_categories(visit: Visit) -> web.Response:
-    return _xml(visit, "urlset", "url", ["/", *(f"/?category={one.id}" for one in await read_categories(visit))])
+    categories = (f"/?category={one.id}" for one in await read_categories(visit))
+    return _xml(visit, "urlset", "url", ["/", "/products", *categories])
 
 
 async def list_products(visit: Visit) -> web.Response:

@@ -89,7 +89,7 @@ def _shipping_rate(visit: Visit) -> Json:
 
 
 def _countries(visit: Visit, name: str) -> list[str]:
-    codes = visit.text(name).upper().replace(",", " ").split()
+    codes = [code.upper() for code in visit.chosen(name)]
     if not COUNTRIES.issuperset(codes):
         raise wrong_field(name, "invalid_countries")
     return sorted(set(codes))

@@ -29,6 +29,7 @@ from services.pages.routing import Page, Who
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
+from services.shared.emails.writing import SHOP_COLOUR
 
 _SHOP: Final = "/v1/shop"
 _NO_TEXT: Final = '"0"'  # as an ETag
@@ -71,8 +72,10 @@ async def show_setup(visit: Visit) -> View:
 
 
 async def save_name(visit: Visit) -> None:
-    """Save the name, and the logo if the form has one."""
-    await visit.orders.send("PUT", _SHOP, {"name": visit.text("name")})
+    """Save the name and the colour, and the logo if the form has one."""
+    colour = "" if visit.text("colour") == SHOP_COLOUR else visit.text("colour")  # a colour picker is never empty
+    body = {"name": visit.text("name"), "colour": colour, "shows_name": "shows_name" in visit.form}
+    await visit.orders.send("PUT", _SHOP, body)
     if visit.uploads:
         await visit.orders.send("PUT", f"{_SHOP}/logo", visit.uploads[0])
     visit.say(N_("Your changes are saved."))

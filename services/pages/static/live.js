@@ -1,43 +1,9 @@
 // Keeps a page up to date. The server sends the whole page again whenever it changes (live.py).
-// Only the differences are applied, so the focus, a click in progress, and typed text all survive.
+// `update` of page.js applies only the differences, so the focus, a click in progress, and typed text survive.
 // The response to a form has this script too, also if it is not live: see the last lines.
 
 const RETRY_MS = [500, 1000, 2000, 5000];
 const NOTICE_MS = 8000; // time to read what a form has done. After that, the next change removes the sentence
-
-function update(old, fresh) {
-  if (old.nodeType !== Node.ELEMENT_NODE) {
-    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
-    return;
-  }
-  // `data-fixed` is the version of an order that a form is for. Staff may not be looking while the page changes.
-  if (old.hasAttribute("data-keep") || old.hasAttribute("data-fixed")) return;
-  for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
-    const value = fresh.getAttribute(name);
-    if (name === "open" || value === old.getAttribute(name)) continue;
-    if (value === null) old.removeAttribute(name);
-    else old.setAttribute(name, value);
-  }
-  // Children are the same if they have the same tag and id.
-  const kind = (node) => `${node.nodeName}#${node.id ?? ""}`;
-  const unused = [...old.childNodes];
-  const wanted = [...fresh.childNodes].map((child) => {
-    const at = unused.findIndex((node) => kind(node) === kind(child));
-    if (at < 0) return child;
-    const [node] = unused.splice(at, 1);
-    update(node, child);
-    return node;
-  });
-  for (const node of unused) node.remove();
-  // Elements stay where they are: one that is moved loses the focus.
-  let next = null;
-  for (const node of wanted.reverse()) {
-    const staysPut = node.parentNode === old && node.nodeType === Node.ELEMENT_NODE &&
-      (!next || node.compareDocumentPosition(next) & Node.DOCUMENT_POSITION_FOLLOWING);
-    if (!staysPut && (node.parentNode !== old || node.nextSibling !== next)) old.insertBefore(node, next);
-    next = node;
-  }
-}
 
 const address = location.pathname + location.search;
 let source = null;

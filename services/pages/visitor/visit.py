@@ -38,7 +38,7 @@ T = TypeVar("T")
 OPTIONAL_WITHIN_S: Final = 2.0
 # A list or a product page is cached this long. It may show a price or a stock that is as old, but a cart never does.
 SHARED_TTL_S: Final = 5
-_SETTINGS_BYTES: Final = 64 * 2**20  # there are two settings, and the largest tree of categories has to be cached too
+_SETTINGS_BYTES: Final = 64 * 2**20  # the largest tree of categories has to be cached too
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes. It cannot be `..`
@@ -121,6 +121,8 @@ class Visit:
         self.is_form_shown = False
         """Whether the page has the form that was sent. If not, it lists what was typed."""
         self.refusal: Refusal | None = None
+        self.wrong_fields: dict[str, tuple[str, str]] = {}
+        """The label and the message of each field that the page has marked as wrong, by its id."""
         self.unavailable: set[ServiceName] = set()
         """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
@@ -151,15 +153,16 @@ class Visit:
         visit.has_cookie, visit.is_anonymous, visit.is_for_everybody = False, True, True
         return visit
 
-    async def setting(self, path: str, kind: type[T]) -> T:
+    async def setting(self, path: str, kind: type[T], *, is_always_cached: bool = False) -> T:
         """Return a resource of the order service that many pages need. Only a page for everybody gets it from the
-        cache. Raises `Refusal`."""
+        cache, unless `is_always_cached`. It must be the same for all visitors. Raises `Refusal`."""
 
         async def read() -> Entry[T]:
             reply = await self.orders.send("GET", path)
             return Entry(reply.decoded(kind), len(reply.body), Region.CANONICAL)
 
-        return (await self._settings.get(path, read)) if self.is_for_everybody else (await read()).value
+        uses_cache = self.is_for_everybody or is_always_cached
+        return (await self._settings.get(path, read)) if uses_cache else (await read()).value
 
     @property
     def shop(self) -> ShopBody:
@@ -252,17 +255,18 @@ class Visit:
             self.take_tokens(granted)
         return granted is not None
 
-    async def optional(self, service: Service, calls: Awaitable[T]) -> T | None:
+    async def optional(self, service: Service | None, calls: Awaitable[T]) -> T | None:
         """Return the result of calls to a service. If the service is unavailable or slow, return None, and add it to
-        `unavailable`. Raises any other `Refusal`."""
+        `unavailable` unless it is None. Raises any other `Refusal`."""
         try:
             async with asyncio.timeout(OPTIONAL_WITHIN_S):
                 return await calls
         except TimeoutError:
-            self.unavailable.add(service.name)
+            pass
         except Refusal as refusal:
             if refusal.status < 500:
                 raise
+        if service is not None:
             self.unavailable.add(service.name)
         return None
 
@@ -336,6 +340,16 @@ class Visit:
         is_sent = self.form.get("form") == form_id
         self.is_form_shown |= is_sent
         return is_sent
+
+    def marks(self, field_id: str, label: str, message: str) -> str:
+        """Note that the page marks a field as wrong, for the summary at its top. Return the message."""
+        self.wrong_fields[field_id] = label, message
+        return message
+
+    def chosen(self, name: str) -> list[str]:
+        """Return the values of a `forms.several` field: those that stay checked, and then the added ones."""
+        kept = [field.partition(":")[2] for field in self.form if field.startswith(f"{name}:")]
+        return list(dict.fromkeys([*kept, *self.text(name).replace(",", " ").split()]))
 
     def etag(self, form_id: str, present: str) -> str:
         """Return the version that a form is for. A form that comes back keeps its old one, until the visitor was told

@@ -14,10 +14,12 @@ from typing import Any, Final, NamedTuple
 import jinja2
 from markupsafe import Markup, escape
 
+from services.shared.colours import WHITE
 from services.shared.emails.mailers import TEMPLATE_FAILED, EmailMessage, NotSent
 from services.shared.overlay import NO_OVERLAY, OverlaidTemplates, Overlay
 
 SHOP_NAME: Final = "kvstore shop"
+SHOP_COLOUR: Final = "#0b6654"  # as `--accent` in the stylesheet of the pages
 SHOP_URL: Final = "http://127.0.0.1:8000"
 
 _OURS: Final = Path(__file__).parent / "templates"
@@ -50,8 +52,9 @@ class Templates:
     def __init__(self, shop_name: str = SHOP_NAME, shop_url: str = SHOP_URL, overlay: Overlay = NO_OVERLAY) -> None:
         self.shop_url = shop_url.rstrip("/")
         self.overlay = overlay
+        look = {"shop_logo": "", "shop_shows_name": "", "shop_colour": SHOP_COLOUR, "shop_on_colour": WHITE}
         self._templates = OverlaidTemplates(
-            overlay, "emails", _OURS, shop_name=shop_name, shop_logo="", shop_url=self.shop_url
+            overlay, "emails", _OURS, shop_name=shop_name, shop_url=self.shop_url, **look
         )
 
     def check(self, examples: Mapping[str, Mapping[str, Any]]) -> None:

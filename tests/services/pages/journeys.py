@@ -106,8 +106,9 @@ def sign_in(staff: Person, shop: Running) -> None:
 def find(customer: Person, words: str, quantity: int) -> None:
     """Search for a product, and put the first one that is in stock into the cart."""
     customer.page.goto("/")
-    customer.type({"Search products": words})
-    customer.press("Search")
+    customer.type({"Search products": words}, customer.page.get_by_role("banner"))
+    with customer.page.expect_navigation():
+        customer.page.keyboard.press("Enter")
     _take_first(customer, quantity)
 
 
@@ -231,8 +232,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     for person in (customer, staff, guest):
         person.page.goto("about:blank")  # ends their streams
     of_guest = {
-        "shop": "/", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in", "register": "/register",
-        "recovery": "/recovery", "terms": "/terms",
+        "shop": "/", "list": "/products", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in",
+        "register": "/register", "recovery": "/recovery", "terms": "/terms",
         "not-found": "/nothing", "bank": addresses["bank"],
     }  # fmt: skip
     of_customer = {
@@ -244,7 +245,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
         "staff-product": editor, "staff-new-product": "/staff/new-product",
-        "staff-categories": "/staff/categories",
+        "staff-categories": "/staff/categories", "staff-home": "/staff/home",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",

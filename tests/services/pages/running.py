@@ -72,7 +72,7 @@ def _procfile(path: Path) -> str:
     services = "--users-url http://127.0.0.1:8001 --orders-url http://127.0.0.1:8002"
     more = {
         "orders": "--users-url http://127.0.0.1:8001",
-        "pages": services,
+        "pages": f"{services} --public-url http://127.0.0.1:8000",
         "console": f"--endpoints {nodes}",
         "demo": f"{services} --psp-url http://127.0.0.1:8003",
     }

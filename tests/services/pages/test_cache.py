@@ -80,6 +80,9 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
     form.add_field("logo", saved(plain(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
+    form = aiohttp.FormData((await admin.open("/staff/home")).fields("save", {"banner": None}))
+    form.add_field("banner", saved(plain(RED)), filename="banner.png")
+    banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
     category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
     await (await admin.open("/staff/setup/about/en")).submit("save", {"title": "About us", "text": "We sell tea."})
     values = {
@@ -103,7 +106,8 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     own = {id(one): [one.fields("update")[name].encode() for name in ("form_token", "author")] for one in (ada, bob)}
     nobody = await pages.guest()
     hostile = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
-    for address, is_file in cached_addresses(values):
+    for listed, is_file in cached_addresses(values):
+        address = banner if listed.startswith("/banner") else listed  # its `v` is not that of the logo
         await fetched(admin, address)
         cached.now_s += 3600
         _, expected, headers = await fetched(nobody, address)
@@ -203,13 +207,14 @@ async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
         return sorted(status for status, _, _ in responses)
 
     assert await statuses("/", Refusal("orders_unavailable", 503, is_transient=True)) == [503] * 4
-    assert (await statuses("/"), cached.calls) == ([200] * 4, ["/v1/products", "/v1/countries"])
+    assert await statuses("/") == [200] * 4
+    assert sorted(cached.calls) == ["/v1/countries", "/v1/products", "/v1/shop/home"]
     assert (await statuses("/products/a-cup"), cached.calls) == ([200] * 4, ["/v1/catalogue/handles/a-cup"])
     assert await statuses("/terms", Refusal("rate_limited", 429)) == [200, 200, 200, 429]
     assert (await guest.open("/products/a-vase")).status == 404
     await pages.paid.shop.stock(pages.paid.staff, "vase", 1)
     assert (await guest.open()).status == 200
-    assert b'pages_cache_lookups_total{cache="settings",result="miss"} 1.0' in pages.server.app[METRICS].text()
+    assert b'pages_cache_lookups_total{cache="settings",result="miss"} 2.0' in pages.server.app[METRICS].text()
 
     await pages.serve(has_cache=False)
     guest, cached.calls[:] = await pages.guest(), []
@@ -224,7 +229,7 @@ async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memor
 ) -> None:
     made, new_cache = list[cache.TTLCache[Any, Any]](), cache.TTLCache
     monkeypatch.setattr(cache, "TTLCache", lambda *arguments: made.append(new_cache(*arguments)) or made[-1])
-    monkeypatch.setattr(shared_pages, "_PAGE_REGION_BYTES", 100_000)
+    monkeypatch.setattr(shared_pages, "_PAGE_REGION_BYTES", 400_000)
     await pages.serve(has_cache=True)
     guest = await pages.guest()
     useful = ["/", "/products/a-cup", "/terms", f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"]
@@ -237,7 +242,7 @@ async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memor
             await fetched(guest, address)
     assert (await fetched(guest, f"/?q={'x' * 8000}"))[0] == 200
     _, _, canonical, other, files, _ = made
-    assert (len(canonical), len(files), 90_000 < other.currsize <= 100_000) == (3, 1, True)
+    assert (len(canonical), len(files), 360_000 < other.currsize <= 400_000) == (3, 1, True)
     cached.calls.clear()
     for address in useful:
         await fetched(guest, f"{address}?gclid=1")

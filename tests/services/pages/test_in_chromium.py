@@ -141,6 +141,35 @@ def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_respon
     guest.sees("#waits", "The order is not paid yet")
 
 
+def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Running) -> None:
+    guest = Person(shop.window(viewport=NARROW))
+    page = guest.page
+    page.goto("/products/demo-cup")
+    page.get_by_role("button", name="Enlarge image").click()
+    expect(page.get_by_role("dialog")).to_be_visible()
+    page.keyboard.press("Escape")
+    guest.press("Add to cart")
+    expect(page.get_by_role("button", name=re.compile("Update|Use this country"))).to_have_count(0)
+    page.get_by_label("One more").click()
+    guest.sees("#sums", "€25.00")
+    page.get_by_label("Quantity").press("ArrowUp")
+    guest.sees("#sums", "€37.50")
+    guest.sees("header .count", "3")
+    expect(page.get_by_label("Quantity")).to_be_focused()
+    guest.press("Go to checkout")
+    guest.type({"Email": "zoe@example.com", "Full name": "Zoé", "Street": "1 rue Cler", "City": "Paris"})
+    page.locator("#order-country").select_option("FR")
+    guest.sees("#sums", "Shipping to France")
+    guest.type({"Postal code": "7"})
+    journeys.order(guest)
+    expect(page.get_by_role("alert")).to_be_focused()
+    page.get_by_role("alert").get_by_role("link").click()
+    expect(page.locator("#order-postal_code")).to_be_focused()
+    page.locator("#order-country").select_option("AT")  # now the page is the response to a form
+    guest.sees("#sums", "Shipping to Austria")
+    expect(page.locator("#order-name")).to_have_value("Zoé")
+
+
 def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
     staff = Person(shop.window())
     journeys.sign_in(staff, shop)

@@ -75,11 +75,11 @@ async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
         'lang="fr"',
         "mailto:",
         '"/static/icon.png"',
-        '"&#34;Rayons&#34;"',
         "All products",
     ):
         assert words in home
-    assert "Tissé" not in await get(pages, "/?q=cup")
+    results = await get(pages, "/?q=cup")
+    assert ("Tissé" in results, '"&#34;Rayons&#34;"' in results) == (False, True)
     assert (await get(pages, re.findall(r"/style-\w+\.css", home)[0])).endswith(files["style.css"])
     assert await get(pages, "/static/icon.png") == "an icon"
     (folder / "static/icon.png").unlink()

@@ -74,8 +74,9 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
             hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
             responses = [await get(port, path, **hostile) for _ in range(2)]
             copy = next(one for one in responses if "X-Request-Id" not in one[2])
-            for varying in ("X-Request-Id", "Date", "Server"):
-                headers.pop(varying)
+            framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy compresses while it sends
+            for varying in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
+                headers.pop(varying, None)
                 copy[2].pop(varying, None)
             assert copy == (200, body, headers)
             assert (await get(port, path, "POST"))[0] in (403, 405)

@@ -14,10 +14,10 @@ from tests.support.shop.programs import as_program
 from tests.support.shop.round_trips import round_trips
 
 # "add" includes the cart that follows. "order" includes the worker's payment and the confirmation. It needs one round
-# trip less if the invoice is not issued yet.
+# trip less if the invoice is not issued yet. "product" includes the related products, which are usually cached.
 BOUNDS = {
-    "guest": {"product": 3, "add": 2, "checkout": 2, "order": 7},
-    "customer": {"product": 3, "add": 9, "checkout": 5, "order": 7},
+    "guest": {"product": 4, "add": 2, "checkout": 2, "order": 7},
+    "customer": {"product": 4, "add": 9, "checkout": 5, "order": 7},
 }
 
 

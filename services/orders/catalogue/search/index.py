@@ -26,6 +26,7 @@ from sortedcontainers import SortedKeyList, SortedList
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import Sort
 from services.contracts.catalogue.products import PRICE_MAX
+from services.orders.catalogue.search.typos import Vocabulary
 from services.orders.catalogue.search.words import Analyser, Wanted, code_of, words_of
 from services.orders.records.products import Product, Variant
 
@@ -39,6 +40,7 @@ TEXT_CHARS_MAX: Final = 5000
 # A beginning stands for at most this many words, and as many numbers. "4" begins all barcodes of a German shop.
 EXPANSIONS_MAX: Final = 1000
 _DESCRIPTION_BEGINNING_MIN: Final = 4  # letters. Otherwise `red` would find each text with "reduced"
+_CORRECTED_WORDS_MAX: Final = 3  # of one search, because each needs a scan of similar terms
 _SORTED_MAX: Final = 1000  # at most 1,000 results are sorted. More are picked from the sorted list of all products
 _SORT_CHARS_MAX: Final = 100  # of a name. They stand in a cursor, which has room for 512 bytes
 _LAST: Final = "\U0010ffff"
@@ -101,14 +103,20 @@ class Postings(Generic[K]):
                 known[key] = BitMap((slots, slot))
             else:
                 known[key] = slot
-                self._keys.add(key)
+                self._add_key(key)
         for key in before - after:
             slots = known[key]
             if isinstance(slots, BitMap) and len(slots) > 1:
                 slots.remove(slot)
             else:
                 del known[key]
-                self._keys.remove(key)
+                self._remove_key(key)
+
+    def _add_key(self, key: K) -> None:
+        self._keys.add(key)
+
+    def _remove_key(self, key: K) -> None:
+        self._keys.remove(key)
 
     def having(self, keys: Iterable[K]) -> BitMap:
         """Return the slots that have one of the keys."""
@@ -125,6 +133,18 @@ class Postings(Generic[K]):
 class Terms(Postings[str]):
     """The slots that have each term."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.vocabulary = Vocabulary()
+
+    def _add_key(self, key: str) -> None:
+        super()._add_key(key)
+        self.vocabulary.add(key)
+
+    def _remove_key(self, key: str) -> None:
+        super()._remove_key(key)
+        self.vocabulary.remove(key)
+
     def beginning_with(self, beginning: str) -> BitMap:
         """Return the slots with a term that begins so. Terms that go on with a digit have their own limit, so that
         thousands of SKUs such as `ts0001` do not hide `tshirt`."""
@@ -133,10 +153,12 @@ class Terms(Postings[str]):
 
 
 class Found(NamedTuple):
-    """The slots that a text finds. `by_relevance` divides them by their relevance."""
+    """The slots that a text finds. `by_relevance` divides them by their relevance. `is_approximate` says that
+    the text was found only after correcting typos."""
 
     slots: BitMap
     by_relevance: dict[int, BitMap]
+    is_approximate: bool = False
 
 
 class SearchIndex:
@@ -224,7 +246,24 @@ class SearchIndex:
             begun = BitMap() if code.isalpha() else self._codes.beginning_with(code) & among
             levels |= {_EXACT_CODE: exact, 0: begun - found - exact}
             found |= begun | exact
-        return Found(found, levels)
+        if found:
+            return Found(found, levels)
+        levels = self._with_typos(self._analyser.wanted(text), among)
+        return Found(BitMap().union(*levels.values()), levels, is_approximate=bool(levels))
+
+    def _with_typos(self, words: list[Wanted], among: BitMap) -> dict[int, BitMap]:
+        """Return the same as `_with_words`, but allow one typo in each word that no product has. If all words are
+        known, allow one in any of them, because a typo may have produced another word."""
+        required = [word for word in words if word.is_required]
+        suspects = [word for word in required if not any(slots for _, slots in self._places_of(word))] or required
+        suspects = sorted(suspects, key=lambda word: -max(map(len, word.spellings)))[:_CORRECTED_WORDS_MAX]
+        kinds = (self._names, self._labels, self._category_terms, self._descriptions)
+
+        def corrected(word: Wanted) -> Wanted:
+            similar = (terms.vocabulary.similar(spelling) for terms in kinds for spelling in word.spellings)
+            return word._replace(whole=word.whole.union(*similar))
+
+        return self._with_words([corrected(word) if word in suspects else word for word in words], among)
 
     def find_in_names(self, text: str, among: BitMap) -> Found:
         """Return those of the slots `among` whose names contain all words of a text. This needs no `analyse`."""
@@ -255,6 +294,11 @@ class SearchIndex:
                 start = bisect_right(candidates, after.key, key=ordered.key)
             for slot in candidates[start:] if is_few else filter(slots.__contains__, ordered.islice(start)):
                 yield Place(relevance, ordered.key(slot)), self._entries[slot]
+
+    def for_sale(self, product_ids: Iterable[int]) -> list[Entry]:
+        """Return those of the products that exist and are for sale, in the same order."""
+        slots = (self._slots[one] for one in product_ids if one in self._slots)
+        return [self._entries[slot] for slot in slots if slot in self.active]
 
     def by_age(self, start: int, stop: int) -> list[Entry]:
         """Return a slice of all products, the oldest first. It is the same in each process, unlike their slots."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Final
@@ -37,6 +37,7 @@ from services.contracts.catalogue.product_lists import (
     SitemapPart,
     Sort,
 )
+from services.contracts.home import TILES_MAX, CategoryTile
 from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.search.index import Entry, Found, Place, SearchIndex, extremes_of
 from services.orders.catalogue.search.words import Analyser
@@ -66,6 +67,7 @@ WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, bef
 _PARTIAL_AFTER_S: Final = 1.0  # a small shop fills its index within this time, and so never shows a partial list
 _MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
 _EXTREMES_MAX: Final = 60  # for 20 pairs of currency and tax class. Each is a product of up to 400 KB to read
+_COVERS_TRIED: Final = 20  # products of a category, to find one with an image
 _SLICE_S: Final = 0.002  # of work on the index, after which other requests can run
 _OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
 _PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
@@ -130,16 +132,14 @@ class ProductSearch:
         found = self._find(query, is_staff)
         menu = list(self._menu(tree, found.slots, query.category))
         if query.category is not None:
-            found = Found(found.slots & self._in_category(tree, query.category), found.by_relevance)
+            found = found._replace(slots=found.slots & self._in_category(tree, query.category))
         ordered = index.in_order(found, query.sort, after)
         examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
         skus = [sku for _, entry in examined for sku in entry.counted_skus or ()]
         levels = iter(await self._reads.get_many(map(on_hand_key, skus), may_be_stale=may_be_stale))
         shown: list[ProductSummary] = []
         for place, entry in examined:
-            available = None
-            if entry.counted_skus is not None:
-                available = sum(map(available_in, islice(levels, len(entry.counted_skus))))
+            available = _available(entry, levels)
             if query.in_stock in (None, available != 0):
                 if len(shown) == query.limit:
                     has_more = True
@@ -150,7 +150,31 @@ class ProductSearch:
             raise _not_ready()
         cursor = cursor_of(msgspec.msgpack.encode(after)) if has_more else None
         count = len(found.slots) if query.in_stock is None and not is_partial else None
-        return ProductList(shown, has_more, cursor, count, menu)
+        return ProductList(shown, has_more, cursor, count, menu, found.is_approximate)
+
+    async def featured(
+        self, product_ids: Sequence[int], category_ids: Sequence[int], *, may_be_stale: bool
+    ) -> tuple[list[ProductSummary], list[CategoryTile]]:
+        """Return those of these products that are for sale, and those of these categories that exist. Without
+        `category_ids`, take the first top categories with products. A process that is starting may omit products."""
+        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        if self._revision >= 0:
+            await self._reach(revision_of(changed))
+        index, tiles = self._index, []
+        for one in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
+            if one in tree.by_id:
+                slots = index.active & self._in_category(tree, one)
+                newest = islice(index.in_order(Found(slots, {}), Sort.NEWEST, None), _COVERS_TRIED)
+                cover = next((entry.picture for _, entry in newest if entry.picture), "")
+                tiles.append(CategoryTile(one, tree.by_id[one].name, cover))
+        entries = index.for_sale(product_ids)
+        skus = [sku for entry in entries for sku in entry.counted_skus or ()]
+        records: list[kvstore.Record | None] = []
+        for start in range(0, len(skus), VARIANTS_READ_MAX):
+            keys = map(on_hand_key, skus[start : start + VARIANTS_READ_MAX])
+            records += await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        levels = iter(records)
+        return [body_of(ProductSummary, entry, available=_available(entry, levels)) for entry in entries], tiles
 
     async def _prepare(self, query: ProductsQuery, revision: int) -> bool:
         """Wait until the index can answer a query. Return false if it is still being filled, and the query allows
@@ -292,6 +316,11 @@ class ProductSearch:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s), self._has_advanced:
                 await self._has_advanced.wait_for(is_met)
+
+
+def _available(entry: Entry, levels: Iterator[kvstore.Record | None]) -> int | None:
+    """Return the units of a product that can be sold, or None if they are not counted. Consumes its stock `levels`."""
+    return None if entry.counted_skus is None else sum(map(available_in, islice(levels, len(entry.counted_skus))))
 
 
 def _not_ready() -> Problem:

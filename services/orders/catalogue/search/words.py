@@ -62,11 +62,12 @@ _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 class Wanted(NamedTuple):
     """One word of a search, or one character in a script without spaces. A product has it if it has one of the terms
-    `whole`, or a term with one of the `beginnings`."""
+    `whole`, or a term with one of the `beginnings`. `spellings` are the word itself and its stem."""
 
     whole: frozenset[str]
     beginnings: frozenset[str]
     is_required: bool
+    spellings: frozenset[str]
 
 
 class Analyser:
@@ -119,7 +120,9 @@ class Analyser:
                 whole = pairs
                 if part in is_alone or (single_characters and _IDEOGRAPH.match(part)):
                     beginnings.add(part)
-            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), not (has_others and part in _STOP_WORDS)))
+            is_required = not (has_others and part in _STOP_WORDS)
+            spellings = frozenset((part, self._stemmer.stemWord(part)))
+            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), is_required, spellings))
         return list(dict.fromkeys(wanted))
 
     def apart(self, text: str, is_term: Callable[[str], bool]) -> str:

@@ -55,8 +55,13 @@ def ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]
 )
 def test_what_people_type(language: str, name: str, finds: str, misses: str) -> None:
     index = index_of(product(1, name), language=language)
-    assert [text for text in finds.split("|") if not ids(index, text)] == []
-    assert [text for text in misses.split("|") if ids(index, text)] == []
+
+    def is_found_as_typed(text: str) -> bool:
+        found = index.find(text, index.all)
+        return bool(found.slots) and not found.is_approximate
+
+    assert [text for text in finds.split("|") if not is_found_as_typed(text)] == []
+    assert [text for text in misses.split("|") if is_found_as_typed(text)] == []
 
 
 NAMES = (

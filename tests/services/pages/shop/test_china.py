@@ -32,7 +32,7 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
 
         customer = await (await pages.customer()).open("/account/addresses?lang=zh")
         await customer.submit("add", {"country": "CN", "then": "update"})
-        assert customer.text("[name=region]").startswith("安徽省 澳门 北京市 重庆市")
+        assert customer.text("[name=region]").startswith("– 安徽省 澳门 北京市 重庆市")
         assert {one["name"] for one in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
         for phone in ("", "1380013", "21234567"):  # the last one is of Hong Kong, and needs +852
             await customer.submit("add", {**BEIJING, "district": "朝阳区", "phone": phone}, 422)

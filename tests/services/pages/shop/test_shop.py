@@ -191,7 +191,7 @@ async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
 
 async def test_the_reader_chooses_the_language_and_the_browser_the_formats(pages: Pages) -> None:
     german = await (await pages.guest(**{"Accept-Language": "de-DE,de;q=0.9,en;q=0.5"})).open("/?q=cup")
-    assert (german.text(".products strong"), german.text(".filters button")) == ("12,50 €", "Suchen")
+    assert (german.text(".products strong"), german.text(".filters button")) == ("12,50 €", "Ergebnisse anzeigen")
     await german.open(str(german.page.select("a[hreflang=zh]")[0]["href"]))
-    assert (german.url.query_string, german.text(".filters button")) == ("q=cup", "搜索")
+    assert (german.url.query_string, german.text(".filters button")) == ("q=cup", "查看结果")
     assert (await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/cart")).text("h1") == "我的购物车"

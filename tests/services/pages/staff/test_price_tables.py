@@ -17,12 +17,14 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     assert "Tax rates" in (await staff.open("/staff")).text("#next-steps")
     assert "charges no tax" in (await staff.open("/staff/prices")).text()
     await (await staff.open("/staff/prices")).submit("settings", {"home": "DE", "prices": "net"})
-    await staff.submit("add-tax", {"countries": "de, uk", "rate": "5,5"}, 422)
-    assert "The United Kingdom is GB" in staff.text("#add-tax")
-    await staff.submit("add-tax", {"countries": "de fr"})
+    assert staff.text("#add-tax .check") == "Germany"
+    assert staff.text("#add-tax select[name=countries] [value=CA]") == "Canada"
+    await staff.submit("add-tax", {"countries": "UK", "rate": "5,5"}, 422)
+    assert "Choose the countries from the list" in staff.text("#add-tax")
+    await staff.submit("add-tax", {"countries": "FR"})
     await staff.submit("add-tax", {"rate": "19"}, 422)
     assert "the same start already" in staff.text("#add-tax")
-    assert staff.text("#refusal") == "Please correct the marked field."
+    assert staff.text("#refusal strong") == "Please correct the marked field."
     await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
     await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
     assert staff.text("#without-rate").endswith(": Finland")

@@ -25,7 +25,7 @@ async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) 
     admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
     assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
     assert "without real money" in (await admin.open("/staff/setup")).text("#step-payment")
-    form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "logo": None}))
+    form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "shows_name": "on", "logo": None}))
     form.add_field("logo", saved(plain(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
     assert admin.text("#step-name .badge") == "Done"
@@ -79,7 +79,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
         assert message["Subject"] == "A test email from Tea"
         assert '<img src="http://127.0.0.1:8000/logo?v=' in message.get_body(("html",)).get_content()
         await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
-        assert ">Tea</p>" in (await shop.outbox.next(RESET)).html
+        assert 'alt="Tea"' in (await shop.outbox.next(RESET)).html
         other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
         async with Shop(store, orders_settings=other) as restarted:
             assert await newest(restarted) is None

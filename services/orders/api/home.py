@@ -1,0 +1,110 @@
+"""Endpoints of the home page. Only admins change it, and each change is in the audit log."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from aiohttp import hdrs, web
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+
+import kvstore
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX, LINE_PATTERN
+from services.contracts.home import FEATURED_MAX, HEADLINE_CHARS_MAX, INTRO_CHARS_MAX, TILES_MAX, HomeBody, HomeSettings
+from services.contracts.shop import logo_hash
+from services.orders.catalogue.images import Images
+from services.orders.catalogue.search.search import ProductSearch
+from services.orders.records.home import BANNER_KEY, HOME_KEY, StoredHome, home_in
+from services.shared.api.endpoints import Access, Call, Condition, delete, get, put
+from services.shared.api.etags import check_match, etag
+from services.shared.api.uploads import Media, Upload
+from services.shared.http.bodies import RequestBody
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Change, Fields, difference
+from services.shared.store.ids import Id
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, revision_of
+
+_WEBP: Final = "image/webp"
+
+
+class HomeInput(RequestBody, frozen=True):
+    """The texts of the home page, and its featured products and categories in the order in which they are shown."""
+
+    headline: Annotated[str, Meta(max_length=HEADLINE_CHARS_MAX, pattern=LINE_PATTERN, examples=["Good light"])] = ""
+    intro: Annotated[str, Meta(max_length=INTRO_CHARS_MAX, pattern=LINE_PATTERN)] = ""
+    product_ids: Annotated[tuple[Id, ...], Meta(max_length=FEATURED_MAX)] = ()
+    category_ids: Annotated[tuple[Id, ...], Meta(max_length=TILES_MAX)] = ()
+
+
+class HomeApi:
+    def __init__(self, store: kvstore.Client, search: ProductSearch, images: Images) -> None:
+        self._store = store
+        self._search = search
+        self._images = images
+        self._audit = AuditLog(store, Service.ORDERS)
+
+    @get("/v1/shop/home", {200: HomeBody}, reads_token=False, problems=("search_not_ready",))
+    async def read_home(self, call: Call) -> web.Response:
+        """Read the home page
+
+        The ETag is that of its `settings`.
+        """
+        record = await self._store.get(HOME_KEY)
+        settings, is_anonymous = home_in(record), hdrs.AUTHORIZATION not in call.request.headers
+        featured = await self._search.featured(settings.product_ids, settings.category_ids, may_be_stale=is_anonymous)
+        return json_response(encode(HomeBody(settings, *featured)), headers={"ETag": etag(revision_of(record))})
+
+    @put("/v1/shop/home", {200: HomeSettings}, access=Access.ADMIN, condition=Condition.OFFERED)
+    async def put_home(self, call: Call, body: HomeInput) -> web.Response:
+        """Set the texts and the featured items of the home page
+
+        The banner stays. Products and categories that do not exist are not shown.
+        """
+        ids = {name: tuple(dict.fromkeys(getattr(body, name))) for name in ("product_ids", "category_ids")}
+        return await self._change(call, [], **asdict(body) | ids)
+
+    @get("/v1/shop/banner", {200: Media(_WEBP)}, reads_token=False, problems=("not_found",))
+    async def read_banner(self, call: Call) -> web.Response:
+        """Read the image of the home page"""
+        record = await self._store.get(BANNER_KEY)
+        if record is None:
+            raise Problem("not_found", "The home page has no image")
+        return web.Response(body=record.value, content_type=_WEBP)
+
+    @put(
+        "/v1/shop/banner",
+        {200: HomeSettings},
+        access=Access.ADMIN,
+        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
+        problems=("invalid_picture",),
+    )
+    async def put_banner(self, call: Call, body: bytes) -> web.Response:
+        """Set the image of the home page
+
+        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 1000 × 1000.
+        """
+        file = (await self._images.resized(body)).files["large"]
+        return await self._change(call, [kvstore.Put(BANNER_KEY, file)], banner=logo_hash(file))
+
+    @delete("/v1/shop/banner", {200: HomeSettings}, access=Access.ADMIN)
+    async def delete_banner(self, call: Call) -> web.Response:
+        """Remove the image of the home page"""
+        return await self._change(call, [kvstore.Delete(BANNER_KEY)], banner="")
+
+    async def _change(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
+            new = replace(home_in(old), **fields)
+            before, after = difference(home_in(old), new, fields)
+            stored = kvstore.Put(HOME_KEY, encode(StoredHome(**asdict(new))))
+            return Change(target="shop/home", before=_logged(before), after=_logged(after)), [stored, *writes]
+
+        old, revision = await self._audit.update(call.staff, HOME_KEY, plan)
+        return json_response(encode(replace(home_in(old), **fields)), headers={"ETag": etag(revision)})
+
+
+def _logged(fields: Fields) -> Fields:
+    """Return the fields with each list of ids as a text, because the audit log has no lists."""
+    return {name: " ".join(map(str, value)) if isinstance(value, tuple) else value for name, value in fields.items()}

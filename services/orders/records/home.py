@@ -1,0 +1,25 @@
+"""The store's records of the home page: its settings, and the WebP file of its banner. They change together."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import asdict
+
+import kvstore
+from services.contracts.home import HomeSettings
+
+HOME_KEY: Final = b"orders/shop/home"
+BANNER_KEY: Final = b"orders/shop/banner"
+
+
+class StoredHome(HomeSettings, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+decode_home = msgspec.json.Decoder(StoredHome).decode
+
+
+def home_in(record: kvstore.Record | None) -> HomeSettings:
+    return HomeSettings() if record is None else HomeSettings(**asdict(decode_home(record.value)))

@@ -1,0 +1,37 @@
+"""Derives readable colours from the shop's own, by the contrast ratio of WCAG 2. A colour is written `#rrggbb`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+BLACK: Final = "#000000"
+WHITE: Final = "#ffffff"
+_TEXT_CONTRAST_MIN: Final = 4.5  # level AA
+
+
+def contrast(one: str, other: str) -> float:
+    """Return the contrast ratio of two colours, from 1 to 21."""
+    darker, lighter = sorted(map(_luminance, (one, other)))
+    return (lighter + 0.05) / (darker + 0.05)
+
+
+def text_on(background: str) -> str:
+    """Return black or white, whichever is more readable. One of them reaches level AA on any background."""
+    return max((WHITE, BLACK), key=lambda text: contrast(text, background))
+
+
+def readable(colour: str, background: str) -> str:
+    """Return a colour, darkened or lightened just enough to be readable as text on a background."""
+    pairs = list(zip(_channels(colour), _channels(text_on(background)), strict=True))
+    mixes = ("#" + bytes(own + (end - own) * percent // 100 for own, end in pairs).hex() for percent in range(101))
+    return next(mix for mix in mixes if contrast(mix, background) >= _TEXT_CONTRAST_MIN)
+
+
+def _channels(colour: str) -> bytes:
+    return bytes.fromhex(colour[1:])
+
+
+def _luminance(colour: str) -> float:
+    shares = (channel / 255 for channel in _channels(colour))
+    red, green, blue = (one / 12.92 if one <= 0.04045 else ((one + 0.055) / 1.055) ** 2.4 for one in shares)
+    return 0.2126 * red + 0.7152 * green + 0.0722 * blue

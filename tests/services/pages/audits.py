@@ -1,0 +1,71 @@
+"""`python -m tests.services.pages.audits TOOLS`: checks the pages with the Nu validator and with Lighthouse.
+
+It needs Java, Node.js, and `npm install --prefix TOOLS vnu-jar lighthouse`. Lighthouse measures times, so run it on a
+quiet machine. The exit status is 1 if a page has invalid HTML, or a score is below 95.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.services.pages import journeys
+from tests.services.pages.journeys import Person
+from tests.services.pages.running import Running, running
+from tests.support.browser import NO_CHROMIUM, chromium
+
+SCORE_MIN = 95
+CATEGORIES = ("performance", "accessibility", "best-practices", "seo")
+
+
+def is_valid(shop: Running, tools: Path, directory: Path) -> bool:
+    """Print the errors in the HTML of all pages, and return whether there are none."""
+    guest = shop.window()
+    for name, (person, address) in journeys.all_pages(shop, Person(shop.window()), Person(shop.window())).items():
+        (directory / f"{name}.html").write_bytes((person.page if person else guest).request.get(address).body())
+    files = sorted(directory.glob("*.html"))
+    jar = tools / "node_modules/vnu-jar/build/dist/vnu.jar"
+    status = subprocess.run(["java", "-Xss2m", "-jar", jar, "--errors-only", *files], check=False).returncode
+    print(f"Nu validator: {len(files)} pages, {'errors' if status else 'no errors'}", flush=True)
+    return status == 0
+
+
+def lowest_score(shop: Running, tools: Path) -> int:
+    """Print the scores and the failed audits of the home page, a category and a product. Return the lowest score."""
+    page, scores = shop.window(), list[int]()
+    page.goto("/")
+    links = (page.locator(f"{part} a").first.get_attribute("href") for part in ("#categories", "#newest .products"))
+    paths = ["/", *map(str, links)]
+    for context in shop.browser.contexts:
+        context.close()
+    for path in paths:
+        command = [str(tools / "node_modules/.bin/lighthouse"), shop.url + path, "--quiet", "--output=json"]
+        command += [f"--only-categories={','.join(CATEGORIES)}", "--chrome-flags=--headless --no-sandbox"]
+        report = json.loads(subprocess.check_output(command, env={**os.environ, "CHROME_PATH": str(chromium())}))
+        found = {name: round(100 * (report["categories"][name]["score"] or 0)) for name in CATEGORIES}
+        failed = [
+            name for name, audit in report["audits"].items() if audit["score"] is not None and audit["score"] < 0.9
+        ]
+        print(path, found, "failed audits:", ", ".join(failed) or "none", flush=True)
+        scores += found.values()
+    return min(scores)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.services.pages.audits", description=__doc__)
+    parser.add_argument("tools", type=Path, metavar="TOOLS", help="the directory into which npm has installed")
+    tools = parser.parse_args().tools
+    if chromium() is None:
+        sys.exit(NO_CHROMIUM)
+    with tempfile.TemporaryDirectory() as path, running(Path(path)) as shop:
+        results = is_valid(shop, tools, Path(path)), lowest_score(shop, tools) >= SCORE_MIN
+    sys.exit(not all(results))
+
+
+if __name__ == "__main__":
+    main()

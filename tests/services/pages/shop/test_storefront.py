@@ -1,0 +1,101 @@
+"""The home page, the shop's colour, compression, and the parts that all pages of the storefront share."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import itertools
+
+from PIL import Image
+
+from services.contracts.shop import ShopBody
+from services.pages.compression import gzipped, segment
+from services.shared.auth.tokens import Role
+from services.shared.colours import contrast, readable, text_on
+from services.shared.emails.writing import Templates
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+
+
+async def upload(admin: Visitor, form: str, typed: dict[str, str]) -> None:
+    file = io.BytesIO()
+    Image.new("RGB", (40, 20), "red").save(file, "PNG")
+    file.seek(0)
+    await admin.request("POST", admin.url, data=admin.fields(form, typed) | {"file": file})
+    assert admin.status == 200, admin.text()
+
+
+async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(pages: Pages) -> None:
+    paid = pages.paid
+    mugs = await paid.did(paid.staff, "/v1/categories", {"name": "Mugs"})
+    for name in ("Blue mug", "Red mug"):
+        variants = [{"sku": name, "price": 900, "is_counted": False}]
+        mug = {"name": name, "currency": "EUR", "category_ids": [mugs["id"]], "variants": variants}
+        await paid.did(paid.staff, "/v1/catalogue/products", mug)
+    guest = await (await pages.guest()).open("/")
+    assert (guest.text("h1"), "Red mug" in guest.text("#newest")) == ("Welcome to kvstore shop", True)
+
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/home")
+    stale = admin.fields("save")
+    await admin.submit("save", {"product": "zzzzzz"}, 422)
+    await upload(admin, "save", {"headline": "<b>Mugs</b>", "product": "blue mug", "categories": str(mugs["id"])})
+    await admin.submit("save", {"product": "pot"})
+    await guest.open("/")
+    assert [guest.text(part) for part in ("h1", "#featured .name")] == ["<b>Mugs</b>", "Blue mug A pot"]
+    assert "Mugs" in guest.text("#categories li")
+    async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.hero img')[0]['src']}") as banner:
+        assert (banner.content_type, "immutable" in banner.headers["Cache-Control"]) == ("image/webp", True)
+    assert (await admin.request("POST", admin.url, data=stale)).status == 412
+
+    await guest.open("/products/blue-mug")
+    assert (guest.text("#related .name"), guest.text("#offer .badge")) == ("Red mug", "Available to order")
+    for words, found in (("bleu mug", "Blue mug"), ("red mgu", "Red mug"), ("xlue", "Blue mug"), ("bxxe", "")):
+        await guest.open(f"/?q={words}")
+        assert (guest.text(".products .name"), bool(guest.text("#approximate"))) == (found, bool(found))
+
+
+async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_emails(pages: Pages) -> None:
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
+    await admin.submit("name", {"name": "Lamps", "colour": "red}a{"}, 422)
+    await upload(admin, "name", {"name": "Lamps", "colour": "#ffee00"})
+    assert (admin.text(".brand"), admin.page.select(".brand img")[0]["alt"]) == ("", "Lamps")
+    assert (await admin.submit("name", {"shows_name": "on"})).text(".brand") == "Lamps"
+    await admin.open(str(admin.page.select("link[rel=stylesheet]")[0]["href"]))
+    assert "--brand: #ffee00; --on-brand: #000000" in admin.html
+    assert (admin.headers or {})["Content-Encoding"] == "gzip"
+
+    values = ShopBody("Lamps", "abc", "#ffee00").in_emails("https://lamps.example")
+    html = Templates().write("1", "test", "ada@example.com", "en", values).html
+    assert ("solid #ffee00" in html, 'alt="Lamps"' in html, ">Lamps</p>" in html) == (True, True, False)
+
+
+def test_text_is_readable_with_any_colour() -> None:
+    for channels in itertools.product((0, 119, 255), repeat=3):
+        colour = f"#{bytes(channels).hex()}"
+        assert contrast(text_on(colour), colour) >= 4.5
+        assert all(contrast(readable(colour, ground), ground) >= 4.5 for ground in ("#eeeeea", "#262b29"))
+
+
+async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pages) -> None:
+    guest = await (await pages.guest()).put_into_cart("cup")
+    for address, site, accepted, encoding in (
+        ("/products/cup", "cross-site", "gzip, br", "gzip"),
+        ("/products/cup", "none", "gzip;q=0, br", None),
+        ("/checkout", "same-origin", "gzip", "gzip"),
+        ("/checkout", "cross-site", "gzip", None),
+        ("/checkout?guess=a", "same-origin", "gzip", None),
+    ):
+        await guest.open(address, **{"Sec-Fetch-Site": site, "Accept-Encoding": accepted})
+        assert ((guest.headers or {}).get("Content-Encoding"), "</html>" in guest.html) == (encoding, True), address
+    token = (await guest.open("/products/cup")).fields("add")["form_token"]
+    async with guest.session.get(guest.url, auto_decompress=False) as response:
+        assert token.encode() in await response.read()  # it has not been compressed with anything else
+    assert gzip.decompress(gzipped(b"abc", [segment(b"a"), segment(b"", is_secret=True), segment(b"bc")])) == b"abc"
+
+
+async def test_the_summary_of_errors_has_the_focus_and_links_to_each_wrong_field(pages: Pages) -> None:
+    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "city": ""}, 422)
+    links = [link["href"] for link in guest.page.select("#refusal[autofocus] a")]
+    assert links == [f"#{field['id']}" for field in guest.page.select("[aria-invalid]")] == ["#order-city"]
+    assert guest.page.select("header [role=search] [name=q]")
