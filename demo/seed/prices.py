@@ -11,6 +11,7 @@ _RATES: Final = {
 }  # fmt: skip
 _EXPORTS: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
 _ABROAD: Final = sorted(_RATES.keys() - {"DE"})
+_STORE: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
 REDUCED: Final = "reduced"
 
 # The bodies of `PUT /v1/price-tables` and of `PUT /v1/coupons/{code}`.
@@ -23,11 +24,13 @@ TABLES: Final[dict[str, Any]] = {
     ],
     "export_countries": _EXPORTS,
     "shipping_rates": [
-        {"countries": ["DE"], "currency": "EUR", "price": 490},
-        {"countries": ["DE"], "currency": "EUR", "price": 0, "goods_min": 5000},
-        {"countries": _ABROAD, "currency": "EUR", "price": 990, "weight_max_g": 2000},
-        {"countries": _ABROAD, "currency": "EUR", "price": 1690},
-        {"countries": _EXPORTS, "currency": "EUR", "price": 1990},
+        {"countries": ["DE"], "currency": "EUR", "price": 490, "days_min": 2, "days_max": 4},
+        {"countries": ["DE"], "currency": "EUR", "price": 0, "goods_min": 5000, "days_min": 2, "days_max": 4},
+        {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 1},
+        {"countries": ["DE"], "currency": "EUR", "price": 0, "is_pickup": True, "days_max": 1, "details": _STORE},
+        {"countries": _ABROAD, "currency": "EUR", "price": 990, "weight_max_g": 2000, "days_min": 4, "days_max": 7},
+        {"countries": _ABROAD, "currency": "EUR", "price": 1690, "days_min": 4, "days_max": 7},
+        {"countries": _EXPORTS, "currency": "EUR", "price": 1990, "days_min": 7, "days_max": 14},
     ],
 }
 COUPONS: Final[dict[str, dict[str, Any]]] = {

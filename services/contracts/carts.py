@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from services.contracts.price_tables import ShippingOption
 from services.contracts.prices import Quote
 from services.shared.store.ids import Timestamp
 
@@ -28,11 +29,12 @@ class LineProblem(StrEnum):
 
 class QuoteProblem(StrEnum):
     """Why the goods cannot be ordered to this country, or with this coupon. An order would be refused with the same
-    code. With the first three there is no total. With the others, the figures are those without the coupon."""
+    code. With the first four there is no total. With the others, the figures are those without the coupon."""
 
     COUNTRY_NOT_SERVED = "country_not_served"
     NO_TAX_RATE = "no_tax_rate"
     NO_SHIPPING_RATE = "no_shipping_rate"
+    SHIPPING_METHOD_UNAVAILABLE = "shipping_method_unavailable"
     COUPON_UNKNOWN = "coupon_unknown"
     COUPON_EXPIRED = "coupon_expired"
     COUPON_USED_UP = "coupon_used_up"
@@ -74,6 +76,7 @@ class QuoteBody(Struct, frozen=True):
     can_be_ordered: bool
     quote: Quote | None
     problem: QuoteProblem | None
+    shipping_options: tuple[ShippingOption, ...] = ()
 
 
 class CartBody(Struct, frozen=True):
@@ -94,6 +97,7 @@ class CartBody(Struct, frozen=True):
     order_id: int | None
     created_at: Timestamp
     updated_at: Timestamp
+    shipping_options: tuple[ShippingOption, ...] = ()
 
 
 class CartItemBody(Struct, frozen=True):

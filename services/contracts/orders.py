@@ -281,13 +281,14 @@ class OrderListBody(Struct, frozen=True):
 class PackingSlipBody(Struct, frozen=True):
     """The goods and the address of a parcel. `lines` are the units that can be shipped now. If all is shipped, they
     are those of the newest parcel, and `is_shipped` is true. They are empty if the order must not be shipped now.
-    `note` is the customer's."""
+    `note` and `language` are the customer's."""
 
     order: OrderBody
     ship_to: PostalAddress | None
     lines: tuple[LineItem, ...]
     is_shipped: bool
     note: str | None = None
+    language: str | None = None
 
 
 class DeclineCode(StrEnum):

@@ -32,6 +32,23 @@ class Taxed(Struct, frozen=True, gc=False):
     gross: int
 
 
+class ShippingMethod(Struct, frozen=True, omit_defaults=True, gc=False):
+    """How the goods reach the customer. Without a `name` it is shown as "Standard shipping" or "Local pickup". It takes
+    from `days_min` to `days_max` business days; both are 0 if the shop has not said. `details` is a text for customers,
+    such as the address and the opening hours for a pickup. A field is left out if it is 0, empty or false."""
+
+    name: str = ""
+    days_min: int = 0
+    days_max: int = 0
+    is_pickup: bool = False
+    details: str = ""
+
+    @property
+    def days(self) -> str:
+        """The number of business days as a text, such as "2–4" or "1". It is empty if it is unknown."""
+        return f"{self.days_min}–{self.days_max}" if self.days_min < self.days_max else str(self.days_max or "")
+
+
 class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     """How a total comes about. An order keeps its quote for ever, whatever happens to the shop's tables.
 
@@ -45,6 +62,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     - `subtotal`: the sum of unit price × quantity. `coupon`: the code that gave the `discount`, or empty.
     - `shipping`: the shipping costs, split over the tax rates. `by_rate`: lines and shipping together. Both have the
       highest rate first.
+    - `shipping_method`: left out if nothing is shipped, or if the shop's rate has only a price.
     """
 
     prices: PriceMode = PriceMode.GROSS
@@ -57,6 +75,11 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     tax: int = 0
     shipping: tuple[Taxed, ...] = ()
     by_rate: tuple[Taxed, ...] = ()
+    shipping_method: ShippingMethod | None = None
+
+    @property
+    def is_pickup(self) -> bool:
+        return self.shipping_method is not None and self.shipping_method.is_pickup
 
 
 class QuotedLine(Protocol):

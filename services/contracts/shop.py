@@ -216,6 +216,7 @@ class SetupBody(Struct, frozen=True):
     """The state of the first steps of a shop.
 
     - `has_shipping`: there are shipping costs, and they fit each variant that is for sale.
+    - `has_delivery_times`: there are shipping rates, and each has a delivery time.
     - `has_tax`: each country has a rate for each tax class that is for sale, or is listed for export. Or there are no
       rates, and the seller's details say why no tax is due.
     - `providers`: the names of the payment methods. With `test_providers`, anybody can order without real money.
@@ -228,6 +229,7 @@ class SetupBody(Struct, frozen=True):
 
     has_name: bool
     has_shipping: bool
+    has_delivery_times: bool
     has_tax: bool
     writes_invoices: bool
     providers: tuple[str, ...]

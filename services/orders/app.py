@@ -156,7 +156,7 @@ def create_app(
     api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue, StockCounts(store)), tag="Stock")
     api.add(TransferApi(store), tag="Import and export")
-    api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
+    api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
     order_search = OrderSearch(store, audit, index)

@@ -34,7 +34,7 @@ from services.contracts.orders import OrderBody
 from services.contracts.shop import KnownShop
 from services.pages import plots, waits, wording
 from services.pages.compression import accepts_gzip, gzipped, may_compress_secrets, segment
-from services.pages.visitor.localization import language_name
+from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable, text_on
 from services.shared.emails.writing import SHOP_COLOUR
@@ -130,6 +130,12 @@ class View:
         templates = _templates(visit.reader.language, visit.site.overlay)
         page = templates.render(name, lambda jinja: jinja.get_template(name).render(values))
         return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
+
+    def fragment(self, visit: Visit, reader: Reader) -> Markup:
+        """Return a part of a page for another reader than the visitor, such as a packing slip for a customer."""
+        name, values = self._template, {**self._values, "visit": visit, "reader": reader}
+        templates = _templates(reader.language, visit.site.overlay)
+        return Markup(templates.render(name, lambda jinja: jinja.get_template(name).render(values)))  # noqa: S704
 
     def shared_html(self, visit: Visit) -> SharedHtml:
         """Return the page for a visit that `Visit.for_everybody` has made."""

@@ -123,6 +123,12 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.SHIP if any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
             count: dict[str, object] = {"count": _to_ship(order)}
             return N_("Units to ship: %(count)s. If a lost unit is out of stock, the shop cancels it."), count
+        case Step.SHIP if order.quote.is_pickup:
+            return N_("The order is being prepared for pickup."), {}
+        case Step.DELIVER if order.quote.is_pickup:
+            return N_("The order is ready for pickup."), {}
+        case Step.COLLECT_CASH if order.quote.is_pickup:
+            return N_("%(amount)s is due at pickup."), {"amount": reader.money(owed(order), order.currency)}
         case Step.SHIP:
             return N_("The goods have to be packed and shipped."), {}
         case Step.COLLECT_CASH:

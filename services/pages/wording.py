@@ -217,7 +217,7 @@ PROVIDERS: Final = {
     "stripe": N_("Card or wallet"),
     "store_credit": N_("Store credit"),
 }
-N_("Card")  # the title of Stripe without wallets
+N_("Card")  # a usual title of a provider
 PAYMENT_FLOWS: Final = {
     "redirect": N_("You pay on the page of the payment provider"),
     "qr": N_("You scan a code with your phone"),
@@ -278,7 +278,13 @@ REFUSALS: Final = {
     ),
     "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
     "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
+    "shipping_not_quoted": N_(
+        "We have updated the total for your shipping method. Please check it and place your order."
+    ),
     # of the services
+    "shipping_method_unavailable": N_(
+        "Your shipping method has changed or is no longer available. Nothing has been ordered. Please choose again."
+    ),
     "country_not_served": N_("We do not deliver to this country. Choose another one."),
     "no_tax_rate": N_("We cannot sell one of these products to this country. Choose another country, or ask the shop."),
     "no_shipping_rate": N_(
@@ -387,6 +393,8 @@ _FIELD_ERRORS: Final = {
     "too_many_featured": N_("The list is full. Remove an entry first."),
     "rate_twice": N_("One of these countries has a rate of this class with the same start already."),
     "taxed_export": N_("A country has either tax rates, or is for export."),
+    "days_reversed": N_("The longest delivery time cannot be less than the shortest."),
+    "pickup_abroad": N_("Local pickup is only possible in the shop's own country."),
     "period_too_long": N_("Choose a shorter period."),
     "needs_home_tax": N_("First add a tax rate. The shop's own country cannot be for export."),
     "percent_or_amount": N_("Type either a percent or an amount."),

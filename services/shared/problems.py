@@ -96,6 +96,7 @@ PROBLEMS: dict[str, Kind] = {
     "country_fixed": Kind(409, "The order was priced for another country"),
     "no_tax_rate": Kind(409, "The shop has no tax rate for this product in this country"),
     "no_shipping_rate": Kind(409, "The shop has no shipping rate for this order"),
+    "shipping_method_unavailable": Kind(409, "This shipping method is not available for this order"),
     "coupon_unknown": Kind(422, "There is no such coupon"),
     "coupon_expired": Kind(409, "The coupon has expired"),
     "coupon_used_up": Kind(409, "The coupon is used up"),

@@ -16,9 +16,9 @@ from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.checkout.cart_bodies import Quotes, cart_body, cart_item
+from services.orders.checkout.cart_bodies import Choices, Quotes, cart_body, cart_item
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
-from services.orders.prices.pricing import NOBODY, Code, Shopper
+from services.orders.prices.pricing import NOBODY, Code, MethodId, Shopper
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
 from services.shared.api.etags import check_match, etag
 from services.shared.api.paging import Page, PageQuery
@@ -37,11 +37,13 @@ class QuoteInput(RequestBody, frozen=True):
     lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
     country: Country | None = None
     coupon: Code | None = None
+    shipping_method: MethodId | None = None
 
 
 class CartQuery(Query, frozen=True):
     country: Country | None = None
     coupon: Code | None = None
+    shipping_method: MethodId | None = None
 
 
 class CartLineInput(RequestBody, frozen=True):
@@ -65,6 +67,10 @@ class QuantityInput(RequestBody, frozen=True):
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[2])]
 
 
+def _choices(given: QuoteInput | CartQuery) -> Choices:
+    return Choices(given.country or "", given.coupon or "", given.shipping_method or "")
+
+
 class CartApi:
     def __init__(self, store: kvstore.Client, carts: Carts, catalogue: Catalogue, quotes: Quotes) -> None:
         self._store = store
@@ -82,7 +88,7 @@ class CartApi:
         wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(one.sku, one.quantity) for one in wanted]
         guest = Shopper(0, client_address(call.request))
-        return json_response(encode(await self._quotes.of_goods(lines, body.country or "", body.coupon or "", guest)))
+        return json_response(encode(await self._quotes.of_goods(lines, _choices(body), guest)))
 
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
@@ -117,13 +123,12 @@ class CartApi:
         with `If-Match` when you change the cart. The ETag does not change with prices and stock, so `If-None-Match` has
         no effect here.
 
-        The total is that for `country`, or for the shop's own, and with `coupon`. The cart stores neither of them.
+        The total is that for `country`, or for the shop's own, with `coupon` and `shipping_method`. The cart stores
+        none of them.
         """
         owner = None if call.caller.is_staff else call.caller.user_id
         shopper = Shopper(call.caller.user_id, client_address(call.request))
-        return await self._response(
-            await read_cart(self._store, owner, id), query.country or "", query.coupon or "", shopper
-        )
+        return await self._response(await read_cart(self._store, owner, id), _choices(query), shopper)
 
     @patch(
         "/v1/carts/{id}",
@@ -189,7 +194,7 @@ class CartApi:
         return web.Response(status=204)
 
     async def _response(
-        self, stored: StoredCart, country: str = "", code: str = "", shopper: Shopper = NOBODY
+        self, stored: StoredCart, choices: Choices | None = None, shopper: Shopper = NOBODY
     ) -> web.Response:
-        body = encode(await self._quotes.of_cart(stored.cart, country, code, shopper))
+        body = encode(await self._quotes.of_cart(stored.cart, choices or Choices(), shopper))
         return json_response(body, headers={"ETag": etag(stored.revision)})

@@ -18,8 +18,10 @@ import kvstore
 from services.contracts.addresses import COUNTRIES
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.price_tables import CountriesBody, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
-from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode
+from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode, ShippingMethod
+from services.contracts.shipping import ShippingAndPaymentBody
 from services.orders.prices.pricing import Code, Pricing
+from services.orders.providers.methods import PaymentMethods
 from services.orders.records.damage import readable
 from services.orders.records.prices import (
     COUPONS,
@@ -36,7 +38,7 @@ from services.orders.records.products import Currency, Price, TaxClass
 from services.shared.api.endpoints import Access, Call, Condition, get, put
 from services.shared.api.etags import check_match, etag, tagged_response
 from services.shared.api.paging import Page, PageQuery, page_of
-from services.shared.http.bodies import RequestBody
+from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, difference
@@ -61,6 +63,8 @@ Country = Annotated[
 ]
 _Countries = Annotated[tuple[Country, ...], Meta(min_length=1, max_length=len(COUNTRIES))]
 _Currency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+_Days = Annotated[int, Meta(ge=0, le=365)]
+_TEXT_OR_EMPTY: Final = rf"\A\Z|{PRINTABLE}"
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 
 
@@ -74,13 +78,19 @@ class TaxRateInput(RequestBody, frozen=True):
 
 
 class ShippingRateInput(RequestBody, frozen=True):
-    """A `ShippingRate`."""
+    """A `ShippingRate`. Without `days_min`, it equals `days_max`. A pickup is only for the shop's own country, because
+    the tax of that country is due on it."""
 
     countries: _Countries
     currency: _Currency
     price: Price
     weight_max_g: Annotated[int, Meta(ge=1, le=10**12)] | None = None
     goods_min: Price = 0
+    name: Annotated[str, Meta(max_length=60, pattern=_TEXT_OR_EMPTY, examples=["Express"])] = ""
+    days_min: _Days = 0
+    days_max: _Days = 0
+    is_pickup: bool = False
+    details: Annotated[str, Meta(max_length=200, pattern=_TEXT_OR_EMPTY, examples=[""])] = ""
 
 
 class PriceTablesInput(RequestBody, frozen=True):
@@ -111,7 +121,8 @@ class CouponInput(RequestBody, frozen=True):
 
 
 class PriceApi:
-    def __init__(self, store: kvstore.Client, pricing: Pricing) -> None:
+    def __init__(self, store: kvstore.Client, pricing: Pricing, methods: PaymentMethods) -> None:
+        self._methods = methods
         self._store = store
         self._pricing = pricing
         self._audit = AuditLog(store, Service.ORDERS)
@@ -120,6 +131,13 @@ class PriceApi:
     async def read_countries(self, call: Call) -> web.Response:
         """List the countries to which the shop sells"""
         return json_response(encode((await self._pricing.read()).tables.countries))
+
+    @get("/v1/shipping-and-payment", {200: ShippingAndPaymentBody}, reads_token=False)
+    async def read_shipping_and_payment(self, call: Call) -> web.Response:
+        """Read the shipping rates and the payment methods, for customers"""
+        tables = (await self._pricing.read()).tables
+        exports, rates = tables.given.export_countries, tables.given.shipping_rates
+        return json_response(encode(ShippingAndPaymentBody(tables.countries, exports, rates, self._methods.offered())))
 
     @get("/v1/price-tables", {200: PriceTables, 304: None}, access=Access.STAFF)
     async def read_price_tables(self, call: Call) -> web.Response:
@@ -230,9 +248,13 @@ def checked_tables(given: PriceTablesInput) -> PriceTables:
     for place, row in enumerate(given.shipping_rates):
         at = f"/shipping_rates/{place}"
         _check_currency(row.currency, f"{at}/currency")
-        shipping_rates.append(
-            replace(ShippingRate(**asdict(row)), countries=_countries(row.countries, f"{at}/countries"))
-        )
+        countries = _countries(row.countries, f"{at}/countries")
+        if row.days_min > row.days_max:
+            raise field_problem(f"{at}/days_max", "days_reversed", "days_max must be at least days_min")
+        if row.is_pickup and countries != (given.home,):
+            raise field_problem(f"{at}/countries", "pickup_abroad", "A pickup is only for the shop's own country")
+        rate = ShippingRate(**asdict(row))
+        shipping_rates.append(replace(rate, countries=countries, days_min=row.days_min or row.days_max))
     return PriceTables(given.prices, given.home, tuple(tax_rates), exports, tuple(shipping_rates))
 
 
@@ -295,6 +317,9 @@ def _rows_only_in(rows: Sequence[TaxRate | ShippingRate], others: Sequence[TaxRa
         if row not in known:
             fields = msgspec.to_builtins(row)
             countries = " ".join(fields.pop("countries"))
-            texts.append(" ".join([*(f"{name}={value}" for name, value in fields.items()), countries])[:TEXT_CHARS_MAX])
+            of_method = {name: fields.pop(name, None) for name in ShippingMethod.__struct_fields__}
+            parts = [*(f"{name}={value}" for name, value in fields.items()), countries]
+            parts += [f"{name}={value}" for name, value in of_method.items() if value]
+            texts.append(" ".join(parts)[:TEXT_CHARS_MAX])
     more = len(texts) - _ROWS_RECORDED
     return texts if more <= 0 else [*texts[:_ROWS_RECORDED], f"and {more} more"]

@@ -320,6 +320,7 @@ class ShopApi:
         body = SetupBody(
             has_name=bool(shop_in(identity).name),
             has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
+            has_delivery_times=bool(tables.shipping_rates) and all(row.days_max for row in tables.shipping_rates),
             has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
             writes_invoices=invoices is not None and invoices.is_on,
             providers=tuple(providers),

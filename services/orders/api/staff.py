@@ -1,15 +1,17 @@
-"""Endpoints for the daily work of staff: the search, packing slips, and notes on orders."""
+"""Endpoints for the daily work of staff: the search, packing slips, the export for a carrier, and notes on orders."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated
+from collections.abc import Iterable
+from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody
+from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody, WaitsFor
+from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
@@ -19,15 +21,21 @@ from services.orders.rules.actions import packing_slip_of
 from services.orders.rules.draft import FullOrder
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
+from services.orders.staff.shipping_export import csv_file, parcel_rows
 from services.shared.api.endpoints import Access, Call, Query, get, post
+from services.shared.api.paging import Cursor
+from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Scope
 from services.shared.http.bodies import LongText, RequestBody
 from services.shared.http.responses import json_response
+from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.records import encode
 from services.shared.store.sealing import DAMAGED
+
+_CSV: Final = "text/csv"
 
 
 class NoteInput(RequestBody, frozen=True):
@@ -46,6 +54,10 @@ class SlipQuery(Query, frozen=True):
             examples=["1,2"],
         ),
     ]
+
+
+class ShippingExportQuery(Query, frozen=True):
+    starting_after: Cursor | None = None
 
 
 class DeskEndpoints:
@@ -71,6 +83,37 @@ class DeskEndpoints:
 
         They come in the sequence of `orders`. An id that no order has is left out, and so is a damaged order.
         """
+        ids = list(dict.fromkeys(map(int, query.orders.split(","))))
+        found, contacts = await self._read_orders(ids), await read_contacts(self._store, ids)
+        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
+        restore = await read_restore(self._store)
+        slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
+        return json_response(encode(slips))
+
+    @get("/v1/shipping-export", {200: Media(_CSV)}, access=Access.STAFF, scope=Scope.READ_ORDERS)
+    async def export_orders_to_ship(self, call: Call, query: ShippingExportQuery) -> web.Response:
+        """Export the orders to ship as CSV, with their addresses
+
+        The oldest comes first. Pickups are left out, and so are orders that are on hold, need attention, or cannot be
+        shipped now. A file covers at most 1,000 orders. If more follow, the response has the header `Next-Cursor`: send
+        it as `starting_after`. The audit log gets the customers. No order changes.
+        """
+        rows: list[list[str]] = []
+        cursor = query.starting_after
+        for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
+            wanted = StaffQuery(waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor)
+            page = await self._search.with_contacts(wanted, call.staff)
+            if not page.is_complete:
+                raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
+            contacts = {one.order.id: one.contact for one in page.data if one.contact and not one.attention_codes}
+            rows += await parcel_rows(self._store, await self._read_orders(contacts), contacts)
+            if (cursor := page.next_cursor) is None:
+                break
+        headers = {NEXT_CURSOR: cursor} if cursor else {}
+        return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
+
+    async def _read_orders(self, ids: Iterable[int]) -> list[FullOrder]:
+        """Return those of these orders that exist and are not damaged."""
 
         async def read(order_id: int) -> FullOrder | None:
             try:
@@ -79,13 +122,7 @@ class DeskEndpoints:
                 await report_damage(self._store, order_key(order_id))
                 return None
 
-        ids = list(dict.fromkeys(map(int, query.orders.split(","))))
-        found = [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
-        contacts = await read_contacts(self._store, ids)
-        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
-        restore = await read_restore(self._store)
-        slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
-        return json_response(encode(slips))
+        return [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
 
 
 class NoteEndpoints:

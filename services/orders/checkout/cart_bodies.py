@@ -35,6 +35,15 @@ from services.shared.store.records import body_of
 _EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
 
+class Choices(NamedTuple):
+    """What the customer has chosen. Empty values mean the shop's own country, no coupon, and the first shipping
+    option."""
+
+    country: str = ""
+    coupon: str = ""
+    shipping_method: str = ""
+
+
 class _Offer(NamedTuple):
     """An item, and its units on hand. They are None if its stock is not counted."""
 
@@ -48,25 +57,24 @@ def cart_item(cart: Cart) -> CartItemBody:
 
 
 class Quotes:
-    """Prices carts, and goods that are in no cart. In all methods, an empty `country` is the shop's own, and `code` is
-    that of a coupon or empty."""
+    """Prices carts, and goods that are in no cart."""
 
     def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
         self._store = store
         self._pricing = pricing
         self._limits = limits
 
-    async def of_cart(self, cart: Cart, country: str, code: str, shopper: Shopper) -> CartBody:
+    async def of_cart(self, cart: Cart, choices: Choices, shopper: Shopper) -> CartBody:
         """Return the cart with the prices and the stock of this moment."""
         offers = await self._offers(cart.lines)
-        return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, country, code, shopper))
+        return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, choices, shopper))
 
-    async def of_goods(self, wanted: Sequence[CartLine], country: str, code: str, shopper: Shopper) -> QuoteBody:
+    async def of_goods(self, wanted: Sequence[CartLine], choices: Choices, shopper: Shopper) -> QuoteBody:
         """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks
         like an unknown one."""
         offers = {sku: offer for sku, offer in (await self._offers(wanted)).items() if offer.product.is_active}
         currency = next((offer.product.currency for offer in offers.values()), "")
-        return await self._quote(wanted, offers, currency, country, code, shopper)
+        return await self._quote(wanted, offers, currency, choices, shopper)
 
     async def _offers(self, lines: Sequence[CartLine]) -> dict[str, _Offer]:
         """Return those products of the lines that exist, by SKU and in their order. This also refreshes the tables."""
@@ -86,8 +94,7 @@ class Quotes:
         wanted: Sequence[CartLine],
         offers: Mapping[str, _Offer],
         currency: str,
-        country: str,
-        code: str,
+        choices: Choices,
         shopper: Shopper,
     ) -> QuoteBody:
         lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
@@ -98,27 +105,29 @@ class Quotes:
         is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())
         if is_too_large or not goods:
             return QuoteBody(currency or None, tuple(lines.values()), None if is_too_large else 0, False, None, None)
-        priced, problem = await self._price(goods, country, code, shopper)
+        priced, problem = await self._price(goods, choices, shopper)
         if priced is None or max(priced.total, priced.quote.subtotal) > TOTAL_MAX:
             return QuoteBody(currency, tuple(lines.values()), None, False, None, problem)
         for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # an export has other unit prices
             price = figures.unit_price
             lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
         can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
-        return QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
+        shown = tuple(lines.values())
+        return QuoteBody(currency, shown, priced.total, can_be_ordered, priced.quote, problem, priced.shipping_options)
 
     async def _price(
-        self, goods: Sequence[tuple[Item, int]], country: str, code: str, shopper: Shopper
+        self, goods: Sequence[tuple[Item, int]], choices: Choices, shopper: Shopper
     ) -> tuple[Priced | None, QuoteProblem | None]:
         """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
+        country, code, method_id = choices
         try:
             terms = await self._pricing.terms(code, shopper, may_be_stale=not code)  # `_offers` has read the tables
-            return terms.price(goods, country, now_ms(), has_account=bool(shopper.user_id)), None
+            return terms.price(goods, country, now_ms(), method_id, has_account=bool(shopper.user_id)), None
         except Problem as refusal:
             problem = QuoteProblem(refusal.code)
         if not problem.startswith("coupon_"):
             return None, problem
-        priced, worse = await self._price(goods, country, "", shopper)
+        priced, worse = await self._price(goods, choices._replace(coupon=""), shopper)
         return priced, worse or problem
 
 

@@ -62,7 +62,7 @@ from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.unpaid_budget import UnpaidBudget, reservation_for
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import is_own_mailbox
-from services.orders.prices.pricing import Code, Pricing, Shopper
+from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, used_up
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
@@ -129,6 +129,7 @@ class OrderInput(RequestBody, frozen=True):
     the total has changed, the order is refused. With `payment`, the order is paid in the same request.
 
     Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
+    Without `shipping_method`, the order gets the cheapest delivery, and never a pickup.
     `contact`, `bill_to` and `note` need a `ship_to`. Without `contact`, the order gets no emails. `note` is the
     customer's note to the shop, which the packing slip shows."""
 
@@ -152,6 +153,7 @@ class OrderInput(RequestBody, frozen=True):
     bill_to: AddressInput | UnsetType = UNSET
     note: Annotated[str, Meta(max_length=NOTE_CHARS_MAX, pattern=ANY_LINES)] | UnsetType = UNSET
     metadata: Metadata | UnsetType = UNSET
+    shipping_method: MethodId | UnsetType = UNSET
 
 
 class GuestOrderInput(OrderInput, frozen=True):
@@ -339,7 +341,10 @@ class OrderPlacement:
             products = await self._load(skus, requested)
         _check_for_sale(products, requested)
         country = "" if given.ship_to is UNSET else given.ship_to.country
-        order = self._order(products, demand, user_id, requested, terms, country)
+        order = self._order(products, demand, user_id, requested, terms, country, given.shipping_method or "")
+        if order.quote.is_pickup and given.shipping_method is UNSET:
+            detail = "These goods can only be picked up: send the shipping_method if the customer agrees"
+            raise field_problem("/shipping_method", "no_shipping_rate", detail, problem="no_shipping_rate")
         if given.metadata is not UNSET:
             order = replace(order, metadata=merged_metadata({}, given.metadata))
         if given.expected_total not in (UNSET, order.total):
@@ -363,6 +368,7 @@ class OrderPlacement:
         requested: RequestedLines,
         terms: Terms,
         country: str,
+        method_id: str,
     ) -> Order:
         """Return the new order. `demand` is the quantity of each SKU. Raises `Problem`: `mixed_currencies`,
         `too_many_pieces`, `total_too_large`, and those of `Terms.price`."""
@@ -381,7 +387,7 @@ class OrderPlacement:
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
             goods.append((product, quantity))
         now = now_ms()
-        priced = terms.price(goods, country, now, has_account=not is_guest(user_id))
+        priced = terms.price(goods, country, now, method_id, has_account=not is_guest(user_id))
         total = priced.total
         lines = [
             OrderLine(

@@ -44,6 +44,8 @@ _OF_ORDER: Final = {
     "lines": [{"name": "Lamp", "quantity": 1, "price": "€10.00"}],
     "discount": "€1.00",
     "shipping": "€2.90",
+    "shipping_method": {"name": "Express", "days": "1–2", "details": "Signature required"},
+    "is_pickup": False,
     "taxes": [{"rate": "19", "amount": "€1.90"}],
     "is_tax_included": True,
     "total": "€11.90",
@@ -113,6 +115,7 @@ def values_of(
         names = {line.sku: line.name for line in order.lines}
         return [{"name": names[one.sku], "quantity": one.quantity} for one in items]
 
+    method = frozen.shipping_method
     values: dict[str, Any] = {
         "number": order.number,
         "link": link,
@@ -122,6 +125,8 @@ def values_of(
         ],
         "discount": money(frozen.discount) if frozen.discount else "",
         "shipping": money(frozen.shipping_price) if frozen.shipping_price else "",
+        "shipping_method": method and {"name": method.name, "days": method.days, "details": method.details},
+        "is_pickup": frozen.is_pickup,
         "taxes": [{"rate": percent(one.rate), "amount": money(one.tax)} for one in frozen.by_rate if one.tax],
         "is_tax_included": frozen.prices is PriceMode.GROSS,
         "total": money(order.total),

@@ -24,6 +24,7 @@ from services.orders.records.invoices import (
     summary_key,
 )
 from services.shared.problems import Problem, parameter_problem
+from services.shared.spreadsheets import without_formulas
 from services.shared.store.ids import order_number, parse_moment
 from services.shared.store.records import read_values
 
@@ -101,9 +102,4 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
     ]
     for one in summary.by_rate:
         amounts = (decimal_text(summary.kind.sign * part, summary.currency) for part in (one.net, one.tax, one.gross))
-        yield [*map(_harmless, texts), rate_text(one.rate), *amounts]
-
-
-def _harmless(text: str) -> str:
-    """Return a text that no spreadsheet takes for a formula. A provider chooses the id of its charge."""
-    return f"'{text}" if text and not text[0].isalnum() else text
+        yield [*map(without_formulas, texts), rate_text(one.rate), *amounts]  # a provider chooses the charge's id

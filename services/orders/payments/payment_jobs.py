@@ -2,7 +2,7 @@
 
 `services/orders/providers/provider.py` has the rules for callers of a provider. This module follows them:
 - A request's idempotency key and content are stored in the payment's record before the request is sent, and never
-  change after that.
+  change after that. Only the buyer's email is read from the order's contact, which never changes until it is erased.
 - If a request may have been sent before, ask the provider for its result first. If there is none, retry with the same
   key. A worker that crashes leaves no record, so any request that is not brand-new may have been sent (`_result_of`).
 - A refused request has had no effect, but an earlier attempt with the same key may have had one. Example: a charge
@@ -32,6 +32,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.checkout.unpaid_budget import trim_unreserved
+from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
@@ -45,6 +46,7 @@ from services.orders.providers.provider import (
     Capture,
     Changes,
     Charge,
+    DeclineCode,
     Declined,
     Lookup,
     Operation,
@@ -246,6 +248,12 @@ class PaymentJobs:
         if payment.is_unwanted and Ability.VOID_UNSEEN in abilities:
             # It need not be sent: the void that follows also cancels a request that another worker may have sent.
             return await self._find(payment, _lookup(payment)) or Pending("")
+        contacts = await read_contacts(self._store, [payment.order_id]) if provider.method.wants_email else {}
+        contact = contacts.get(payment.order_id)
+        if provider.method.wants_email and contact is None and payment.is_unwanted:
+            # After an erasure a retry would differ from the first request, so none is sent. If that request is still on
+            # its way, it opens a page whose address nobody learns.
+            return await self._find(payment, _lookup(payment)) or Declined(DeclineCode.VOIDED, "not sent", "")
         request = Authorise(
             key=payment.request_key,
             amount=payment.amount,
@@ -256,6 +264,7 @@ class PaymentJobs:
             capture=payment.capture is CaptureMode.AUTOMATIC and Ability.CAPTURE_AT_ONCE in abilities,
             user_id=payment.user_id,
             expires_ms=payment.expires_ms,
+            email=(contact and contact.email) or "",
         )
         is_doubtful = payment.is_unwanted or payment.state is PaymentState.UNKNOWN
         return await self._result_of(run, payment, provider.authorise, request, _lookup(payment), ask=is_doubtful)

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from services.contracts.price_tables import ShippingOption
 from services.contracts.prices import PERCENT, PriceMode, Quote, Taxed, half_up, spread
 
 _WHOLE: Final = 100 * PERCENT
@@ -46,6 +47,7 @@ class Priced(Struct, frozen=True, gc=False):
     lines: list[LinePrice]
     quote: Quote
     total: int
+    shipping_options: tuple[ShippingOption, ...] = ()
 
 
 NO_DISCOUNT: Final = Discount()

@@ -14,7 +14,7 @@ from cachetools import FIFOCache
 from msgspec import Meta
 
 import kvstore
-from services.contracts.price_tables import ONE_CODE, PriceTables
+from services.contracts.price_tables import METHOD_ID, ONE_CODE, PriceTables
 from services.orders.prices.tables_and_coupons import Offer, Tables, Terms
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import (
@@ -40,6 +40,10 @@ Code = Annotated[
         "small letters are the same.",
         examples=["WELCOME10"],
     ),
+]
+MethodId = Annotated[
+    str,
+    Meta(pattern=rf"\A{METHOD_ID}\Z", description="The `id` of one of the `shipping_options` of a quote or a cart."),
 ]
 
 _CACHED_MAX: Final = 10_000  # some 5 MB. A coupon that is not cached costs one read

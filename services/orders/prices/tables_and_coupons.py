@@ -5,15 +5,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from operator import attrgetter
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.currencies import amount_text
-from services.contracts.price_tables import CountriesBody, Coupon, PriceTables, ShippingRate
-from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS, PriceMode
-from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate, no_shipping
+from services.contracts.price_tables import (
+    CountriesBody,
+    Coupon,
+    PriceTables,
+    ShippingOption,
+    ShippingRate,
+    shipping_options,
+)
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS, PriceMode, ShippingMethod
+from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate
 from services.orders.records import products as catalogue
 from services.orders.records.prices import VERSION_KEY
 from services.shared.problems import Problem, field_problem
@@ -25,6 +32,7 @@ class Tables:
     `unchanged` holds until the tables, a coupon or the settings of invoices change."""
 
     def __init__(self, given: PriceTables, version: int, *, is_invoicing: bool = False) -> None:
+        self.given = given
         self.version = version
         self.is_invoicing = is_invoicing
         self.unchanged = kvstore.unchanged(VERSION_KEY, version)
@@ -33,19 +41,26 @@ class Tables:
         for start_ms, row in sorted(((_ms(row.starts_at), row) for row in given.tax_rates), key=lambda one: -one[0]):
             for country in row.countries:
                 self._tax.setdefault((country, row.tax_class), []).append((start_ms, row.rate))
-        self._shipping: dict[str, list[ShippingRate]] = {}  # the cheapest first
-        for rate in sorted(given.shipping_rates, key=attrgetter("price")):
+        self._shipping: dict[str, list[ShippingRate]] = {}
+        for rate in given.shipping_rates:
             for country in rate.countries:
                 self._shipping.setdefault(country, []).append(rate)
         taxed = self._exports | {country for country, _ in self._tax}
         self._served = frozenset(self._shipping) or taxed
         self._served_without_shipping = taxed and taxed | self._served  # empty for all
         served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
-        self.countries = CountriesBody(given.home, served, given.prices, without_shipping)
+        main = self._home if self._home in served or not served else served[0]
+        rates = tuple(replace(row, countries=(main,)) for row in self.shipping_rates(main))
+        self.countries = CountriesBody(given.home, served, given.prices, without_shipping, main, rates)
 
-    def price(self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int) -> Priced:
+    def price(
+        self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int, method_id: str = ""
+    ) -> Priced:
         """Return the figures of products of one currency, each with its quantity. An empty `country` is the shop's own.
-        Raises `Problem`: `country_not_served`, `no_tax_rate`, `no_shipping_rate`."""
+        Without `method_id`, the first shipping option applies. Raises `Problem`: `country_not_served`, `no_tax_rate`,
+        `no_shipping_rate`, `shipping_method_unavailable`."""
+        if method_id and not self._shipping:
+            raise _method_unavailable()
         if not self._served:
             return calculate([Item(product.price, quantity, 0) for product, quantity in goods], self._prices, off)
         country = country or self._home
@@ -54,10 +69,14 @@ class Tables:
         if served and country not in served:
             raise _refusal("country_not_served", f"The shop does not deliver to {country}: see GET /v1/countries")
         items = [Item(one.price, count, self._rate(country, one, at_ms), one.needs_shipping) for one, count in goods]
-        costs = (
-            partial(self._shipping_price, country, goods[0][0].currency, sum(weights_g)) if weights_g else no_shipping
-        )
-        return calculate(items, self._prices, off, costs, country, country in self._exports)
+        is_export = country in self._exports
+        if not (weights_g and self._shipping):
+            return calculate(items, self._prices, off, country=country, is_export=is_export)
+        options_for = partial(self._options, country, goods[0][0].currency, sum(weights_g), method_id)
+        priced = calculate(items, self._prices, off, lambda price: options_for(price)[0].price, country, is_export)
+        chosen, options = options_for(priced.quote.subtotal - priced.quote.discount)
+        method = None if chosen.method == ShippingMethod() else chosen.method
+        return replace(priced, quote=replace(priced.quote, shipping_method=method), shipping_options=options)
 
     def own_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
         """Return the rate of a class for a sale to a country, or None if the table lacks it. For an export it is the
@@ -81,12 +100,16 @@ class Tables:
         detail = f"The shop has no tax rate of the class {product.tax_class} for {country}"
         raise _refusal("no_tax_rate", f"{detail}: leave out {product.sku}, or tell the shop")
 
-    def _shipping_price(self, country: str, currency: str, weight_g: int, goods: int) -> int:
-        if not self._shipping:
-            return 0
-        for row in self._shipping[country]:
-            if row.currency == currency and goods >= row.goods_min and weight_g <= (row.weight_max_g or weight_g):
-                return row.price
+    def _options(
+        self, country: str, currency: str, weight_g: int, method_id: str, goods: int
+    ) -> tuple[ShippingOption, tuple[ShippingOption, ...]]:
+        """Return the chosen shipping option, and all of them."""
+        options = shipping_options(self._shipping[country], currency, weight_g, goods, method_id)
+        for one in options:
+            if one.is_chosen:
+                return one, options
+        if options:
+            raise _method_unavailable()
         detail = f"The shop does not ship {weight_g} g for {amount_text(goods, currency)} to {country}"
         raise _refusal("no_shipping_rate", f"{detail}: change the order, or ask the shop")
 
@@ -120,12 +143,18 @@ class Terms(Struct, frozen=True):
     customer_uses: int = 0
 
     def price(
-        self, goods: Sequence[tuple[catalogue.Item, int]], country: str, at_ms: int, *, has_account: bool
+        self,
+        goods: Sequence[tuple[catalogue.Item, int]],
+        country: str,
+        at_ms: int,
+        method_id: str = "",
+        *,
+        has_account: bool,
     ) -> Priced:
         """Return the figures with the coupon. Raises `Problem`: those of `Tables.price`, `coupon_unknown`,
         `coupon_expired`, `coupon_used_up`, `coupon_needs_account`, `coupon_not_applicable`."""
         if not self.code:
-            return self.tables.price(goods, country, NO_DISCOUNT, at_ms)
+            return self.tables.price(goods, country, NO_DISCOUNT, at_ms, method_id)
         offer, currency = self.offer, goods[0][0].currency
         if offer is None or not offer.is_published(at_ms):
             raise coupon_problem("coupon_unknown", "There is no such coupon: check the code")
@@ -138,7 +167,7 @@ class Terms(Struct, frozen=True):
             raise coupon_problem("coupon_needs_account", "This coupon has a limit for each customer: sign in to use it")
         if coupon.currency not in (None, currency):
             raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")
-        priced = self.tables.price(goods, country, offer.off, at_ms)
+        priced = self.tables.price(goods, country, offer.off, at_ms, method_id)
         if priced.quote.subtotal < coupon.goods_min:
             detail = f"This coupon needs goods for at least {amount_text(coupon.goods_min, currency)}"
             raise coupon_problem("coupon_not_applicable", detail)
@@ -152,6 +181,14 @@ def coupon_problem(code: str, detail: str) -> Problem:
 def used_up(*, by_customer: bool) -> Problem:
     detail = "You have used this coupon as often as it allows" if by_customer else "The coupon is used up"
     return coupon_problem("coupon_used_up", f"{detail}: order without it")
+
+
+def _method_unavailable() -> Problem:
+    code, detail = (
+        "shipping_method_unavailable",
+        "It was changed or removed, or does not fit this order: get a new quote",
+    )
+    return field_problem("/shipping_method", code, detail, problem=code)
 
 
 def _refusal(code: str, detail: str) -> Problem:

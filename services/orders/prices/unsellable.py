@@ -29,8 +29,7 @@ class Surveyor:
     def __init__(self, tables: Tables, survey: Survey, can_pay: Callable[[int, str], bool] | None = None) -> None:
         self.survey = replace(survey, obstacles=[replace(one) for one in survey.obstacles])
         self._tables, self._can_pay, self._at_ms = tables, can_pay, now_ms()
-        home, served = tables.countries.home or "", tables.countries.served
-        self._country = home if home in served or not served else served[0]
+        self._country = tables.countries.main_country
         self._lacking = cache(self._country_without_rate)
 
     def add(self, item: Item, on_hand: int) -> None:

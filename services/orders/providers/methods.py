@@ -44,13 +44,14 @@ class PaymentMethods:
             self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
             yield
 
-    def offered(self, amount: int, currency: str) -> list[PaymentMethodBody]:
-        """Return the payment methods an amount of minor units, in the order in which the deployment names them."""
+    def offered(self, amount: int | None = None, currency: str = "") -> list[PaymentMethodBody]:
+        """Return the payment methods for an amount of minor units, or all of them, in the order in which the deployment
+        names them."""
         methods = (provider.method for provider in self.providers.values())
         return [
             PaymentMethodBody(one.name, one.title, one.flow, one.pay_within_ms // 1000 or None)
             for one in methods
-            if amount in one.amounts(currency)
+            if amount is None or amount in one.amounts(currency)
         ]
 
     def flow_of(self, name: str) -> PaymentFlow | None:

@@ -71,6 +71,7 @@ class Method(Struct, frozen=True, kw_only=True):
     - `currencies`: the currencies that the provider takes. If it is empty, it takes all.
     - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
     - `needs_return_url`: the provider refuses a payment without `Authorise.return_url`.
+    - `wants_email`: the provider gets `Authorise.email`, which costs a read. Only for the flow `redirect`.
     - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
     - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
     - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
@@ -91,12 +92,15 @@ class Method(Struct, frozen=True, kw_only=True):
     calls_per_s: float = 0
     same_books: frozenset[str] = frozenset()
     is_test: bool = False
+    wants_email: bool = False
 
     def __post_init__(self) -> None:
         if not _NAME.match(self.name):
             raise ValueError(f"a provider's name has at most 40 small letters, digits and _, not {self.name!r}")
         if self.abilities.isdisjoint((Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER)):
             raise ValueError(f"the provider {self.name} must be able to capture: at once, or later")
+        if self.wants_email and self.flow is not PaymentFlow.REDIRECT:
+            raise ValueError(f"the provider {self.name} can only get the buyer's email if its flow is redirect")
 
     @property
     def names_on_books(self) -> frozenset[str]:
@@ -190,6 +194,7 @@ class Authorise(_Amount, frozen=True, kw_only=True):
     - After a `RequiresAction` the provider sends the customer to `return_url`.
     - `expires_ms` is the end of the time to pay, or 0 if the flow is `token`. The provider's page may live longer: the
       shop voids the payment then.
+    - `email` is the buyer's, if the order has one and the provider `wants_email`. Never log it.
     """
 
     reference: str
@@ -198,6 +203,7 @@ class Authorise(_Amount, frozen=True, kw_only=True):
     capture: bool = False
     user_id: int = 0
     expires_ms: int = 0
+    email: str = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()

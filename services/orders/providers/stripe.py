@@ -73,6 +73,9 @@ KEY_FIELD: Final = "shop_request"  # in the metadata
 EVENTS: Final = {
     "checkout.session.completed": News.RESULT,
     "checkout.session.expired": News.RESULT,
+    # The results of a delayed method. They may come after the shop has stopped asking, so the event feed has them too.
+    "checkout.session.async_payment_succeeded": News.CHANGE,
+    "checkout.session.async_payment_failed": News.CHANGE,
     "payment_intent.canceled": News.CHANGE,
     "charge.captured": News.CHANGE,
     "charge.refunded": News.CHANGE,
@@ -109,18 +112,25 @@ _LEAST: Final = {
     "TRY": 2500,
     "TWD": 1600,
 }
-# Like a card, these tell their result at once. Stripe refuses the whole session if it names one that the account has
-# not activated, so the owner lists them. All such accounts can take CNY: other currencies depend on their country.
-_WALLETS: Final = frozenset({"alipay", "wechat_pay"})
+# Debits, vouchers and transfers are confirmed days later, when the order's reservation has expired. The owner's
+# dashboard decides on all other methods.
+DELAYED_METHODS: Final = (
+    "acss_debit", "au_becs_debit", "bacs_debit", "boleto", "customer_balance", "konbini", "multibanco",
+    "nz_bank_account", "oxxo", "pay_by_bank", "sepa_debit", "sofort", "us_bank_account",
+)  # fmt: skip
+# Stripe refuses the whole session for an email that it considers invalid. For an unusual one, its page asks instead.
+_PLAIN_EMAIL: Final = re.compile(r"[\w.+-]+@[a-z0-9.-]+\.[a-z]{2,}", re.ASCII | re.IGNORECASE)
+_TITLE_CHARS_MAX: Final = 100  # two lines in the checkout on a phone
 STRIPE: Final = Method(
     name="stripe",
-    title="Card",
+    title="Card or wallet",
     flow=PaymentFlow.REDIRECT,
     abilities=frozenset({Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER}),
     currencies=frozenset(_LEAST),
     least=_LEAST,
     most={"": 99_999_999},
     needs_return_url=True,
+    wants_email=True,
     keys_kept_ms=24 * 3_600_000,
     # Stripe allows an account about 100 requests a second. Most calls are one request, and a refund is three.
     calls_per_s=25,
@@ -321,7 +331,8 @@ class _Failure(ProviderUnknown):
     """A response with Stripe's own error body. `_change` decides whether it is a refusal."""
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
-        super().__init__("provider_failed", f"Stripe responded with {status}: {(error.message or error.type)[:300]}")
+        message = re.sub(r"\S+@\S+", "(email)", (error.message or error.type)[:1000])  # the message is logged
+        super().__init__("provider_failed", f"Stripe responded with {status}: {message[:300]}")
         self.status, self.error = status, error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
 
@@ -389,10 +400,9 @@ class StripeProvider:
         url: str = stripe.DEFAULT_API_BASE,
         timeout_s: float = TIMEOUT_S,
         method: Method = STRIPE,
-        wallets: Sequence[str] = (),
     ) -> None:
         stripe.enable_telemetry = False  # the package has this setting only for the whole process
-        self.method, self._wallets = method, wallets
+        self.method = method
         self._api_key, self._secrets, self._url = api_key, webhook_secrets, url
         self._transport = _Transport(session, timeout_s)
         self._client: tuple[str, stripe.StripeClient] | None = None
@@ -414,13 +424,12 @@ class StripeProvider:
         return self._client[1]
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
-        wallets = self._wallets if request.currency == "CNY" and request.capture else ()  # a wallet cannot hold money
         # There is no `expires_at`. It must be 30 minutes ahead, so Stripe would refuse a request that is sent late. The
         # shop closes the page when the time to pay is over.
         parameters: stripe.params.checkout.SessionCreateParams = {
             "mode": "payment",
-            "payment_method_types": ["card", *wallets],
-            # New accounts have this on. Then Stripe would be the seller and add tax, and it refuses this request.
+            "excluded_payment_method_types": list(DELAYED_METHODS),
+            # New accounts have this on. Then Stripe would be the seller and add tax.
             "managed_payments": {"enabled": False},
             "success_url": request.return_url,
             "cancel_url": request.return_url,
@@ -442,8 +451,8 @@ class StripeProvider:
                 "metadata": {KEY_FIELD: request.key},
             },
         }
-        if "wechat_pay" in wallets:
-            parameters["payment_method_options"] = {"wechat_pay": {"client": "web"}}
+        if _PLAIN_EMAIL.fullmatch(request.email):
+            parameters["customer_email"] = request.email
         sent = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
         try:
             return await self._session_result(await _change(sent, _Session))
@@ -595,7 +604,7 @@ class StripeProvider:
     async def _intent_result(self, intent: _Intent) -> Result:
         if intent.was_authorised:
             return Succeeded(await self._charge(intent))
-        if intent.status == "processing":
+        if intent.status in ("processing", "requires_action"):  # such as a debit, or a voucher that is not paid yet
             return Pending(intent.id)
         if intent.status in ("canceled", "requires_payment_method"):
             code = DeclineCode.VOIDED if intent.status == "canceled" else DeclineCode.OTHER
@@ -695,13 +704,11 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
         raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
-    wallets = sorted(set(variable("STRIPE_WALLETS").split()))
-    if not _WALLETS.issuperset(wallets):
-        raise kvstore.StartupError("STRIPE_WALLETS must be alipay, wechat_pay, or both with a space in between")
-    method = replace(
-        STRIPE, title="Card or wallet" if wallets else STRIPE.title, calls_per_s=int(rate), is_test=is_test
-    )
-    return StripeProvider(session, api_key, lambda: secrets().split(), method=method, wallets=wallets)
+    title = variable("STRIPE_TITLE").strip() or STRIPE.title
+    if len(title) > _TITLE_CHARS_MAX or not title.isprintable():
+        raise kvstore.StartupError(f"STRIPE_TITLE must be one line of at most {_TITLE_CHARS_MAX} characters")
+    method = replace(STRIPE, title=title, calls_per_s=int(rate), is_test=is_test)
+    return StripeProvider(session, api_key, lambda: secrets().split(), method=method)
 
 
 def _secret(name: str, form: str, what: str) -> Callable[[], str]:

@@ -92,8 +92,8 @@ def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, 
     is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
     if is_shipped:
         lines = found.shipments[max(found.shipments)].lines
-    ship_to, note = (contact.ship_to, contact.note) if contact else (None, None)
-    return PackingSlipBody(order_of(found.order), ship_to, lines, is_shipped, note)
+    ship_to, note, language = (contact.ship_to, contact.note, contact.language) if contact else (None, None, None)
+    return PackingSlipBody(order_of(found.order), ship_to, lines, is_shipped, note, language)
 
 
 class _Trials:

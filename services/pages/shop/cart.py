@@ -7,10 +7,10 @@ import re
 from typing import Final
 
 from services.contracts.addresses import COUNTRIES
-from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody
+from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody, QuoteProblem
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
-from services.contracts.price_tables import ONE_CODE, CountriesBody
+from services.contracts.price_tables import METHOD_ID, ONE_CODE, CountriesBody
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import Page
@@ -51,7 +51,15 @@ async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
     terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
+    if re.fullmatch(METHOD_ID, visit.text("shipping_method")):  # only the checkout's form has it
+        terms["shipping_method"] = visit.text("shipping_method")
     cart = await (users_cart if visit.user is not None else _guests_cart)(visit, **terms)
+    if cart is not None and cart.problem is QuoteProblem.SHIPPING_METHOD_UNAVAILABLE:
+        del visit.form["shipping_method"]
+        is_told = visit.refusal is not None and visit.refusal.code == cart.problem
+        if not is_told and visit.memory.country in ("", visit.text("quoted_country")):  # not for another country
+            visit.say(REFUSALS[cart.problem])
+        return await _priced_cart(visit)
     return cart if cart is not None and cart.lines else None
 
 
@@ -80,7 +88,7 @@ async def take_coupon(visit: Visit) -> None:
 
 
 async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
-    """Return the user's cart, or None for a guest. `terms` are its `country` and `coupon`. Raises `Refusal`.
+    """Return the user's cart, or None for a guest. `terms` are the parameters of its quote. Raises `Refusal`.
 
     First move the lines that the user chose as a guest into it. They stay in the cookies until they have arrived, so
     none is lost while the order service is unavailable. If the cart has the product already, the larger quantity

@@ -117,6 +117,8 @@ async def submit(visit: Visit) -> str | web.Response:
     is_other_country = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
     if is_other_country or is_other_coupon or not visit.text("total"):
         raise Refusal("not_quoted", 409)
+    if visit.text("shipping_method") != visit.text("quoted_shipping"):
+        raise Refusal("shipping_not_quoted", 409)
     try:
         return await _place_order(visit, ship_to)
     except Refusal as refusal:
@@ -142,6 +144,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         body["bill_to"] = visit.address(BILLING)
     if visit.text("quoted_coupon"):
         body["coupon"] = visit.text("quoted_coupon")
+    if visit.text("shipping_method"):
+        body["shipping_method"] = visit.text("shipping_method")
     if visit.text("way"):
         body["payment"] = chosen_payment(visit, "{order_id}")
     if visit.text("cart_id"):

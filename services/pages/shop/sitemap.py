@@ -16,6 +16,7 @@ from services.contracts.catalogue.product_lists import SitemapPart
 from services.contracts.catalogue.products import escaped
 from services.contracts.shop import TextName
 from services.pages.routing import Page
+from services.pages.shop import shipping
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
 
@@ -47,7 +48,7 @@ async def list_pages(visit: Visit) -> web.Response:
 
 async def list_categories(visit: Visit) -> web.Response:
     categories = (f"/?category={one.id}" for one in await read_categories(visit))
-    return _xml(visit, "urlset", "url", ["/", "/products", *categories])
+    return _xml(visit, "urlset", "url", ["/", "/products", shipping.PATH, *categories])
 
 
 async def list_products(visit: Visit) -> web.Response:

@@ -1,14 +1,19 @@
-"""The packing table: the orders to ship, the oldest first, and their packing slips."""
+"""The packing table: the orders to ship, the oldest first, their packing slips, and the export for a carrier."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from aiohttp import web
+from markupsafe import Markup
+
 from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
+from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
 from services.contracts.shop import RestoreBody
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visitor.backend import Refusal
+from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
@@ -21,7 +26,16 @@ async def show_packing(visit: Visit) -> View:
         "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=_ORDERS_SHOWN,
         starting_after=after,
     )  # fmt: skip
-    return View("staff/packing.html", page=page, restore=await visit.orders.get("/v1/restore", RestoreBody))
+    restore = await visit.orders.get("/v1/restore", RestoreBody)
+    return View("staff/packing.html", page=page, restore=restore, export_max=EXPORT_ORDERS_MAX)
+
+
+async def export(visit: Visit) -> web.Response:
+    """Download the orders to ship. The file's name says if more follow."""
+    reply = await visit.orders.send("GET", "/v1/shipping-export")
+    name = "oldest-orders-to-ship" if NEXT_CURSOR in reply.headers else "orders-to-ship"
+    headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
+    return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
 
 
 def tracking_of(visit: Visit) -> dict[str, str | None]:
@@ -42,11 +56,19 @@ async def show_slips(visit: Visit) -> View:
         if refusal.code != "invalid_parameter":
             raise
         slips = []  # the page says how many orders to choose
-    units = {slip.order.id: {line.sku: line.quantity for line in slip.lines} for slip in slips}
-    return View("staff/slips.html", slips=slips, units=units, most=SLIPS_MAX)
+    sheets = {slip.order.id: _sheet(visit, slip) for slip in slips if slip.lines}
+    return View("staff/slips.html", slips=slips, sheets=sheets, most=SLIPS_MAX)
+
+
+def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
+    """Return a slip in the customer's language, or in that of staff if the order has none."""
+    language = (slip.language or visit.reader.language).replace("_", "-")
+    packed = {line.sku: line.quantity for line in slip.lines}
+    reader = Reader(language, "", visit.site.zone, visit.site.overlay)
+    return View("packing_slip.html", slip=slip, order=slip.order, packed=packed).fragment(visit, reader)
 
 
 PAGES: Final = [
-    Page("/staff/packing", show_packing, Who.STAFF, {"ship": ship_all}),
+    Page("/staff/packing", show_packing, Who.STAFF, {"ship": ship_all, "export": export}),
     Page("/staff/packing/slips", show_slips, Who.STAFF),
 ]

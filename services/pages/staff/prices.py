@@ -85,6 +85,11 @@ def _shipping_rate(visit: Visit) -> Json:
         "price": visit.amount("price", currency),
         "weight_max_g": visit.number("weight_max_g", 0) or None,
         "goods_min": _amount_if_any(visit, "goods_min", currency),
+        "name": visit.text("name"),
+        "days_min": visit.number("days_min", 0),
+        "days_max": visit.number("days_max", 0),
+        "is_pickup": "is_pickup" in visit.form,
+        "details": visit.text("details"),
     }
 
 

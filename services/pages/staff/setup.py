@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
@@ -49,10 +48,12 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
     setup = await visit.orders.get(f"{_SHOP}/setup", SetupBody)
     has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
+    times = Step("delivery-times", N_("Delivery times"), "/staff/prices#shipping-rates", setup.has_delivery_times)
     steps = (
         Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
         Step("products", N_("Products"), "/staff/setup#step-products", bool(setup.survey.buyable)),
         Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
+        *([times] if visit.shop.is_in_eu else []),
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
@@ -64,8 +65,8 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
 
 
 async def show_setup(visit: Visit) -> View:
-    (setup, steps), shop = await asyncio.gather(read_steps(visit), visit.orders.get(_SHOP, ShopBody))
-    visit.known_shop.take(shop)
+    visit.known_shop.take(await visit.orders.get(_SHOP, ShopBody))  # the steps depend on the shop's country
+    setup, steps = await read_steps(visit)
     owner = await visit.orders.get(f"{_SHOP}/owner-mails", OwnerMailsBody) if visit.is_admin else None
     budget = await visit.orders.get(f"{_SHOP}/unpaid-budget", Budget)
     return View("staff/setup.html", owner=owner, budget=budget, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)

@@ -45,7 +45,13 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and c
 _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
-_CHOICES: Final = ("address", "way", "then")  # their values mean nothing to people
+_CHOICES: Final = (
+    "address",
+    "way",
+    "then",
+    "shipping_method",
+    "quoted_shipping",
+)  # their values mean nothing to people
 _NOT_CARRIED_OUT: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "district", "city", "region", "country", "phone")
 

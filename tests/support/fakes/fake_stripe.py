@@ -190,6 +190,18 @@ class FakeStripe:
         self._tell("checkout.session.completed", session)
         return str(intent["id"])
 
+    async def pay_by_debit(self, page: str) -> Callable[[], None]:
+        """Pay with a method that is confirmed days later. Return the function that confirms it."""
+        intent = self.ledger.objects["payment_intents"][await self.pay(page)]
+        paid = dict(intent)
+        intent |= {"status": "processing", "amount_received": 0, "latest_charge": None}
+
+        def confirm() -> None:
+            intent.update(paid)
+            self._tell("checkout.session.async_payment_succeeded", self.sessions[page.rpartition("/")[2]])
+
+        return confirm
+
     async def at_upstream(self, path: str, form: Json) -> Json:
         """Change something at the other Stripe, as a customer or a person in the dashboard does."""
         headers = {"Authorization": f"Bearer {API_KEY}"}
@@ -260,16 +272,14 @@ class FakeStripe:
 
     def _open(self, asked: Json) -> Json:
         if asked.get("managed_payments", {}).get("enabled", True):  # as in a new account
-            raise _Refused(400, "Unsupported parameter: payment_method_types. Managed Payments handles it.")
+            raise _Refused(400, "Unsupported parameter: excluded_payment_method_types. Managed Payments handles it.")
         if not asked.get("success_url"):
             raise _Refused(400, "Missing required param: success_url.")
-        if "wechat_pay" in asked["payment_method_types"] and "wechat_pay" not in asked.get(
-            "payment_method_options", {}
-        ):
-            raise _Refused(400, "WeChat Pay needs payment_method_options[wechat_pay][client].")
+        if "payment_method_types" in asked:  # as from the version of 2026-09-30 on
+            raise _Refused(400, "Received unknown parameter: payment_method_types")
         (item,) = asked["line_items"]
         session = _new("checkout.session", "cs_test", status="open", payment_status="unpaid", payment_intent=None)
-        session |= {name: asked[name] for name in ("mode", "metadata", "payment_method_types")}
+        session |= {name: asked[name] for name in ("mode", "metadata")} | {"payment_method_types": ["card", "paypal"]}
         session |= {
             "amount_total": item["quantity"] * item["price_data"]["unit_amount"],
             "currency": item["price_data"]["currency"],

@@ -61,6 +61,29 @@ async def all_tried(store: kvstore.Client, left: int = 0) -> None:
     await until(is_so, PATIENCE_S, f"{left} emails are left", poll_s=0.01)
 
 
+async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        home, lines = ADDRESS["country"], [{"sku": "cup", "quantity": 1}]
+        rate = {
+            "countries": [home],
+            "currency": "EUR",
+            "price": 0,
+            "is_pickup": True,
+            "days_max": 2,
+            "details": "Gate 7",
+        }
+        tables = {"home": home, "shipping_rates": [rate]}
+        assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
+        (option,) = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+        order = (await ordered(paid, payment=CARD, shipping_method=option["id"]))["order"]
+        assert "Local pickup\nReady for pickup: 2 business days\nGate 7" in (await outbox.next("order-paid")).text
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
+        ready = await outbox.next("order-shipped")
+        assert (ready.subject.endswith("ready for pickup"), "Gate 7" in ready.text) == (True, True)
+
+
 async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:

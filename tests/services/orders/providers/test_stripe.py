@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
+from stripe.params.checkout import SessionCreateParams
 
 import kvstore
 from services.admin.audit.run import audit
@@ -30,11 +32,11 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
-from services.orders.providers.stripe import RESPONSE_BYTES_MAX, STRIPE, StripeProvider, open_stripe
+from services.orders.providers.stripe import RESPONSE_BYTES_MAX, STRIPE, open_stripe
+from services.orders.records.orders import address_key
 from services.pages.visitor.localization import Reader
 from services.shared.store.ids import now_ms
 from tests.support.fakes.fake_stripe import (
-    API_KEY,
     RETURN_URL,
     FakeStripe,
     StripeRig,
@@ -46,7 +48,7 @@ from tests.support.fakes.fake_stripe import (
 )
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
 
@@ -168,10 +170,11 @@ async def test_two_secrets_are_needed_and_none_is_invented(
             open_stripe(fake.session)
         monkeypatch.setenv(name, value)
     assert (open_stripe(fake.session).method.calls_per_s, list(tmp_path.iterdir())) == (6, [])
-    monkeypatch.setenv("STRIPE_WALLETS", "wechat_pay alipay")
     assert Reader("zh", "", None).translated(open_stripe(fake.session).method.title) == "银行卡或电子钱包"
-    monkeypatch.setenv("STRIPE_WALLETS", "sepa_debit")
-    with pytest.raises(kvstore.StartupError, match="STRIPE_WALLETS"):
+    monkeypatch.setenv("STRIPE_TITLE", "Visa, PayPal, Klarna")
+    assert open_stripe(fake.session).method.title == "Visa, PayPal, Klarna"
+    monkeypatch.setenv("STRIPE_TITLE", "x" * 101)
+    with pytest.raises(kvstore.StartupError, match="STRIPE_TITLE"):
         open_stripe(fake.session)
 
 
@@ -192,21 +195,76 @@ def test_currencies_whose_unit_is_in_doubt_are_refused() -> None:
     assert STRIPE.currencies.isdisjoint(("ISK", "UGX", "MGA", "KWD", "BHD"))
 
 
-async def test_wallets_are_offered_for_cny_that_is_taken_at_once_and_a_late_result_is_awaited(fake: FakeStripe) -> None:
-    provider = StripeProvider(fake.session, API_KEY, [], url=fake.url, wallets=("alipay", "wechat_pay"))
-    for currency, capture in (("KRW", True), ("CNY", False), ("CNY", True)):
-        request = replace(a_payment(capture=capture), currency=currency)
+async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fake: FakeStripe) -> None:
+    provider, types = fake.provider(), SessionCreateParams.__annotations__
+    fake.failures = [web.json_response(error("Invalid email address: ada@example.com"), status=400)]
+    with pytest.raises(ProviderRefused, match=r"address: \(email\)"):
+        await provider.authorise(replace(a_payment(), email="ada@example.com"))
+    for email in ("zoë@example.com", "ada@example.com"):
+        request = replace(a_payment(), email=email)
         action = await provider.authorise(request)
-    offered = [one["payment_method_types"] for one in fake.sessions.values()]
-    assert offered == [["card"], ["card"], ["card", "alipay", "wechat_pay"]]
+    unusual, sent = (one.parameters for one in fake.exchanges)
+    assert (unusual.get("customer_email"), sent["customer_email"]) == (None, "ada@example.com")
+    assert sent.keys() <= types.keys() - {"payment_method_types"}
+    known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the type also allows any text
+    assert {"sepa_debit", "boleto"} < set(sent["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
     assert isinstance(action, RequiresAction)
     intent = fake.ledger.objects["payment_intents"][await fake.pay(action.url)]
     for intent["status"], result in (
         ("processing", Pending),
+        ("requires_action", Pending),
         ("requires_payment_method", Declined),
         ("succeeded", Succeeded),
     ):
         assert isinstance(await provider.find(Lookup(request.key, charge=action.charge_id)), result)
+
+
+async def order_for_stripe(paid: PaidShop) -> dict[str, Any]:
+    await paid.shop.stock(paid.staff, "cup", 100, price=1000)
+    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
+    return await paid.did(
+        paid.buyer, "/v1/orders", body | {"payment": {"provider": "stripe", "return_url": RETURN_URL}}
+    )
+
+
+async def test_a_delayed_payment_ships_nothing_and_is_refunded_if_the_order_has_ended(
+    fake: FakeStripe, store: kvstore.Client, tmp_path: Path
+) -> None:
+    async def tell() -> None:
+        headers, body = signed(fake.events[-1])
+        assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
+
+    async def was_asked(ending: str) -> bool:
+        return any(re.search(ending, one.path) for one in fake.exchanges)
+
+    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+        order = await order_for_stripe(paid)
+        confirm = await fake.pay_by_debit((await paid.payment_becomes(order, "requires_action"))["action_url"])
+        assert fake.exchanges[0].parameters["customer_email"] == "ada@example.com"
+        assert not [one.key for one in (await store.range(prefix=b"orders/")).records if b"ada@example" in one.value]
+        await tell()
+        await until(partial(was_asked, "/pi_"), PATIENCE_S, "a look at the intent", poll_s=0.02)
+        await paid.becomes(order, state="pending_payment")
+        assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        await until(partial(was_asked, "/cancel"), PATIENCE_S, "a refused cancellation", poll_s=0.02)
+        confirm()
+        assert (await fake.provider().changes(0)).events
+        await tell()
+        await paid.becomes(order, state="cancelled", refunded=1000)
+
+
+async def test_a_request_is_not_sent_with_other_content_after_an_erasure(
+    fake: FakeStripe, store: kvstore.Client, tmp_path: Path
+) -> None:
+    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+        await paid.stop_workers()
+        order = await order_for_stripe(paid)
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        await store.delete(address_key(order["id"]))
+        paid.start_patient_worker()
+        await paid.becomes(order, state="cancelled")
+    assert not fake.sessions
 
 
 async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lost(

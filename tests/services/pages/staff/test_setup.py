@@ -130,6 +130,11 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
         await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})
         await admin.open("/staff/setup")
     assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "Done"
+    assert admin.text("#step-delivery-times .badge") == "To do"
+    await admin.open("/staff/prices")
+    for row in range(len(admin.page.select("#shipping-rates li"))):
+        await (await admin.open(f"?change=shipping-{row}")).submit(f"shipping-{row}", {"days_max": 3})
+    assert (await admin.open("/staff/setup")).text("#step-delivery-times .badge") == "Done"
 
 
 async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,63 @@
+"""The orders to ship as CSV (RFC 4180), with a row for each parcel, for a carrier's label software."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import kvstore
+from services.contracts.currencies import decimal_text
+from services.contracts.orders import ContactBody, LineItem
+from services.orders.records.damage import readable
+from services.orders.records.products import decode_item, item_key
+from services.orders.records.restores import Restore, read_restore
+from services.orders.rules.actions import packing_slip_of
+from services.orders.rules.draft import FullOrder
+from services.shared.spreadsheets import without_formulas
+from services.shared.store.ids import now_ms
+
+_ADDRESS: Final = ("name", "line1", "line2", "postal_code", "city", "district", "region", "country")
+COLUMNS: Final = ("order", *_ADDRESS, "phone", "email", "shipping_method", "weight_g", "cash_on_delivery", "currency")
+
+
+async def parcel_rows(
+    store: kvstore.Client, orders: Sequence[FullOrder], contacts: Mapping[int, ContactBody]
+) -> list[list[str]]:
+    """Return a row for each order whose goods a carrier can take now. Weights are those of the catalogue today."""
+    restore = await read_restore(store)
+    parcels = [(found.order, lines) for found in orders if (lines := _for_carrier(found, restore))]
+    records = await store.get_many(map(item_key, {line.sku for _, lines in parcels for line in lines}))
+    weights_g = {item.sku: item.weight_g for item in await readable(store, records, decode_item)}
+    rows = []
+    for order, lines in parcels:
+        contact = contacts[order.id]
+        row = [
+            order.number,
+            *(getattr(contact.ship_to, name) for name in _ADDRESS),
+            re.sub(r"\A\+", "00", contact.ship_to.phone),  # a plus would need an apostrophe, which carriers refuse
+            contact.email or "",
+            order.quote.shipping_method.name if order.quote.shipping_method else "",
+            str(sum(weights_g.get(line.sku, 0) * line.quantity for line in lines) or ""),
+            decimal_text(order.owed, order.currency) if order.is_due_on_delivery else "",
+            order.currency,
+        ]
+        rows.append([without_formulas(cell) for cell in row])
+    return rows
+
+
+def _for_carrier(found: FullOrder, restore: Restore) -> list[LineItem]:
+    slip = packing_slip_of(found, None, now_ms(), restore)
+    if slip.is_shipped or found.order.quote.is_pickup:
+        return []
+    physical = {line.sku for line in found.order.lines if line.needs_shipping}
+    return [line for line in slip.lines if line.sku in physical]
+
+
+def csv_file(rows: Sequence[Sequence[str]]) -> bytes:
+    """Return the file. It begins with a byte order mark, without which Excel misreads UTF-8."""
+    text = io.StringIO()
+    csv.writer(text, quoting=csv.QUOTE_ALL).writerows([COLUMNS, *rows])
+    return text.getvalue().encode("utf-8-sig")

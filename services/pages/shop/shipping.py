@@ -1,0 +1,34 @@
+"""The page of shipping costs, delivery countries and payment methods (§ 312j BGB). It is made from the settings."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.contracts.price_tables import ShippingRate
+from services.contracts.shipping import ShippingAndPaymentBody
+from services.pages.rendering import View
+from services.pages.routing import Page
+from services.pages.visitor.visit import Visit
+
+PATH: Final = "/shipping-and-payment"
+
+
+async def show_shipping_and_payment(visit: Visit) -> View:
+    body = await visit.orders.get("/v1/shipping-and-payment", ShippingAndPaymentBody)
+    return View("shop/shipping_and_payment.html", canonical=PATH, body=body, zones=_zones(body))
+
+
+def _zones(body: ShippingAndPaymentBody) -> list[tuple[list[str], tuple[ShippingRate, ...]]]:
+    """Return the groups of countries that have the same rates, each with these rates. The main country comes first."""
+    rows = sorted(body.shipping_rates, key=lambda row: (row.is_pickup, row.name, row.goods_min, row.price))
+    places: dict[str, list[int]] = {}
+    for place, row in enumerate(rows):
+        for country in row.countries:
+            places.setdefault(country, []).append(place)
+    zones: dict[tuple[int, ...], list[str]] = {}
+    for country in sorted(places, key=lambda country: (country != body.countries.main_country, country)):
+        zones.setdefault(tuple(places[country]), []).append(country)
+    return [(countries, tuple(rows[place] for place in zone)) for zone, countries in zones.items()]
+
+
+PAGES: Final = [Page(PATH, show_shipping_and_payment, shared=())]

@@ -1,0 +1,104 @@
+"""Shipping methods: from the back office to the checkout, the packing slip and the carrier."""
+
+from __future__ import annotations
+
+import csv
+import io
+from typing import Any
+
+import pytest
+
+from demo.seed.load import load_prices
+from services.shared.store.audit_log import entries_of
+from services.shared.store.owners import Service
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.shop.shop import problem
+
+IN_BERLIN = {**ADDRESS, "country": "DE", "postal_code": "10115", "city": "Berlin"}
+
+
+def choices(visitor: Visitor) -> list[str]:
+    return [str(one["value"]) for one in visitor.page.select("[name=shipping_method]")]
+
+
+async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages) -> None:
+    await load_prices(pages.store)
+    staff, guest = await pages.staff(), await pages.guest(**{"Accept-Language": "de"})
+    assert "Lieferzeit: 2–4 Werktage" in (await guest.open("/products/cup")).text("#delivery-time")
+    await guest.open(str(guest.page.select("#price-note a")[0]["href"]))
+    assert "Deutschland Versandart Lieferzeit Versand Standardversand 2–4 Werktage 4,90 €" in guest.text("#rates")
+    assert "Nachnahme" in guest.text("#payment-methods")
+    assert "/shipping-and-payment" in (await guest.open("/sitemaps/categories.xml")).html
+
+    await (await guest.put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**IN_BERLIN, "email": "ada@example.com", "shipping_method": choices(guest)[1]}, 409)
+    assert "(Express) 12,90 €" in guest.text("#sums")
+    await (await staff.open("/staff/prices?change=shipping-2")).submit("shipping-2", {"price": "14"})
+    assert "(Express) 14,00 €" in (await guest.submit("order", status=409)).text("#sums")
+    await (await staff.open("?change=shipping-2")).submit("remove-shipping-2")
+    assert "nicht mehr verfügbar" in (await guest.submit("order", status=409)).text("#refusal")
+    assert (len(choices(guest)), guest.fields("order")["city"]) == (2, "Berlin")
+    assert (await pages.paid.get("/v1/orders", pages.paid.staff))["data"] == []
+
+    await staff.submit("add-shipping", {"name": "<b>Kurier", "price": "20", "days_min": 2}, 422)
+    await staff.submit("add-shipping", {"days_max": 2, "countries": "CH", "is_pickup": "on"}, 422)
+    await staff.submit("add-shipping", {"countries": "DE", "is_pickup": None})
+    await guest.submit("order", {"then": "update"})
+    await guest.submit("order", {"shipping_method": choices(guest)[1], "then": "update"})
+    await guest.submit("order")
+    await (await staff.open("?change=shipping-6")).submit("remove-shipping-6")
+    await guest.waits_for("32,50 €", "#sums")
+    await staff.open("/staff/packing")
+    await staff.waits_for("<b>Kurier", "#to-pack")
+    assert (await staff.open(f"/staff{guest.url.path}")).text(
+        "#shipping-method"
+    ) == "<b>Kurier Delivery time: 2 business days"
+    slip = (await staff.open(f"/staff/packing/slips?order={guest.url.name}")).text("article [lang=de]")
+    assert "Lieferschein" in slip
+    assert "Versandart: <b>Kurier" in slip
+
+
+async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    await load_prices(pages.store)
+    paid, lines = pages.paid, [{"sku": "cup", "quantity": 1}]
+    options = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+    _, express, pickup = (one["id"] for one in options)
+
+    async def sold(method: str, **address: str) -> dict[str, Any]:
+        body = {"lines": lines, "ship_to": IN_BERLIN | address, "shipping_method": method}
+        order = await paid.did(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
+        return await paid.becomes(order, payment_status="paid")
+
+    await sold(pickup)
+    await paid.did(paid.staff, f"/v1/orders/{(await sold(express))['id']}/hold")
+    order = await sold(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
+    assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
+    staff = await (await pages.staff()).open("/staff/packing")
+    await staff.waits_for(order["number"])
+    before = (await pages.store.range(prefix=entries_of(Service.ORDERS), count_only=True)).count
+    (row,) = csv.DictReader(io.StringIO((await staff.submit("export")).html.removeprefix("\ufeff")))
+    assert (row["order"], row["name"], row["line1"]) == (order["number"], "'=1+1", "Weg 1;'@SUM(A1)")
+    assert (row["phone"][:4], row["shipping_method"]) == ("0049", "Express")
+    assert (await pages.store.range(prefix=entries_of(Service.ORDERS), count_only=True)).count == before + 1
+    assert (await paid.shop.orders.get("/v1/shipping-export", headers=paid.buyer.headers)).status == 403
+
+    monkeypatch.setattr("services.orders.api.staff.SLIPS_MAX", 1)
+    monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 1)
+    response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
+    assert order["number"] not in await response.text()
+    after = {"starting_after": response.headers["Next-Cursor"]}
+    monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 2)
+    response = await paid.shop.orders.get("/v1/shipping-export", params=after, headers=paid.staff.headers)
+    assert order["number"] in await response.text()
+
+    # Neither another delivery time nor a pickup is ordered unseen.
+    rate = {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 9}
+    for rates, chosen, code in (
+        ([rate], {"shipping_method": express}, "shipping_method_unavailable"),
+        ([], {"shipping_method": express}, "shipping_method_unavailable"),
+        ([rate | {"is_pickup": True}], {}, "no_shipping_rate"),
+    ):
+        tables = {"home": "DE", "shipping_rates": rates}
+        assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
+        await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": lines, **chosen}), 409, code)
