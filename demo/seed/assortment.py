@@ -11,13 +11,14 @@ from msgspec import Struct
 
 class Thing(NamedTuple):
     """A kind of product. `low` and `high` are its lowest and highest price in euros. `praise` is a sentence
-    about it, without a full stop. `options` are keys of `OPTIONS`."""
+    about it, without a full stop. `options` are keys of `OPTIONS`. `net_quantity` is for the unit price."""
 
     noun: str
     low: int
     high: int
     praise: str
     options: tuple[str, ...] = ()
+    net_quantity: str = ""
 
 
 class Option(Struct, frozen=True, forbid_unknown_fields=True):

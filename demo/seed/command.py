@@ -10,7 +10,15 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
-from demo.seed.load import can_sign_in, load_images, load_prices, load_products, load_texts, load_users
+from demo.seed.load import (
+    can_sign_in,
+    load_images,
+    load_manufacturers,
+    load_prices,
+    load_products,
+    load_texts,
+    load_users,
+)
 from demo.seed.people import user
 from services.shared.local_shop import ORDERS_URL, USERS_URL
 
@@ -44,6 +52,7 @@ async def run_seed(
             if products:
                 await load_prices(store)
                 await load_texts(store)
+                await load_manufacturers(store)
             await load_images(store, seed, products, lambda count: bar.advance(shown[1], count))
             people = await load_users(users_store, seed, users, password, lambda count: bar.advance(shown[2], count))
         email = user(seed, 1, password).account.email if users else None

@@ -35,9 +35,11 @@ from services.contracts.shop import TextName
 from services.orders.api.invoices import InvoicingInput, checked_invoicing
 from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, checked_coupon, checked_tables
 from services.orders.catalogue.categories import Categories
-from services.orders.catalogue.inputs import PictureInput, input_of, product_of
+from services.orders.catalogue.inputs import PictureInput, handle_from, input_of, product_of
+from services.orders.catalogue.prior_prices import with_confirmed_prices
 from services.orders.catalogue.resizing import ResizedImage, image_of
 from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
+from services.orders.records.compliance import StoredManufacturer, manufacturer_key
 from services.orders.records.invoices import SETTINGS_KEY
 from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
 from services.orders.records.products import Adjustment, decode_item, decode_product, item_key, product_key
@@ -91,7 +93,8 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
     def write_of(each: SeedProduct) -> ProductWrite:
         now, given = now_ms(), replace(each.product, category_ids=(category_ids[each.category],))
         adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in each.stock]
-        return product_write(product_of(given, None, ids.next(), now, NOBODY), None, adjustments=adjustments)
+        made = with_confirmed_prices(product_of(given, None, ids.next(), now, NOBODY))
+        return product_write(made, None, adjustments=adjustments)
 
     async def write(batch: list[SeedProduct]) -> int:
         present = await store.get_many([item_key(each.sku) for each in batch])
@@ -118,6 +121,18 @@ async def load_texts(store: kvstore.Client) -> None:
     """Publish examples as the legal pages, if the shop has none of them in English. Raises `KvError`."""
     texts = {texts_of(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
     await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
+
+
+async def load_manufacturers(store: kvstore.Client) -> None:
+    """Give a made-up manufacturer to each brand, if none of them has one. Raises `KvError`."""
+    makers = {
+        manufacturer_key(brand): StoredManufacturer(
+            f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{handle_from(brand)}.example"
+        )
+        for category in CATEGORIES
+        for brand in category.makers
+    }
+    await store.txn([kvstore.absent(key) for key in makers], [kvstore.Put(key, encode(makers[key])) for key in makers])
 
 
 async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:

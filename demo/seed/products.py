@@ -61,6 +61,7 @@ def product(seed: int, number: int) -> SeedProduct:
     shared = {
         "tax_class": REDUCED if category.code in _AT_REDUCED_RATE else STANDARD_CLASS,
         "weight_g": 10 * (thing.low + thing.high),
+        "net_quantity": thing.net_quantity,
     }
     variants = [own | shared for own in _variants(chance, thing, sku)]
     fields = {

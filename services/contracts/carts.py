@@ -64,6 +64,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     picture: str = ""
     product_id: int = 0
     needs_shipping: bool = True
+    net_quantity: str = ""
 
 
 class QuoteBody(Struct, frozen=True):

@@ -144,7 +144,8 @@ class DocumentLine(Struct, frozen=True, omit_defaults=True):
 class Document(Struct, frozen=True):
     """An invoice, a credit note or another document. It never changes. The document of a refund has a line for each
     tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for. `edition` counts how often the
-    order's invoice was issued again before. If this is such an invoice, `sold_on` is the day of the first one."""
+    order's invoice was issued again before. If this is such an invoice, `sold_on` is the day of the first one.
+    An invoice of a seller in the EU has `delivered_on`: the day of the first parcel, or else the day of the sale."""
 
     summary: Summary
     seller: Seller
@@ -156,6 +157,7 @@ class Document(Struct, frozen=True):
     refunds_shipping: bool
     edition: int = 0
     sold_on: date | None = None
+    delivered_on: date | None = None
 
 
 class DocumentBody(Document, frozen=True, kw_only=True):

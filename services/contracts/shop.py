@@ -14,7 +14,10 @@ import msgspec
 import structlog
 from msgspec import Meta, Struct
 
+from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.catalogue.obstacles import Survey
+from services.contracts.catalogue.product_lists import ProductSummary
+from services.contracts.catalogue.products import VariantBody
 from services.shared.colours import text_on
 from services.shared.emails.writing import SHOP_NAME
 from services.shared.http.connections import outgoing
@@ -48,7 +51,7 @@ class ShopBody(Struct, frozen=True):
     buttons and links, or empty for the default. A logo replaces the name, unless `shows_name` is true.
 
     `is_in_eu` follows from the shop's country in the price tables, or else from the seller's address. `charges_vat` is
-    true if the tables have a tax rate above 0.
+    true if a tax rate above 0 is in force.
     """
 
     name: str = ""
@@ -73,6 +76,11 @@ class ShopBody(Struct, frozen=True):
     def logo_path(self) -> str:
         """The path of the logo at the pages, or an empty text."""
         return f"/logo?v={self.logo}" if self.logo else ""
+
+    def crossed_out(self, sold: VariantBody | ProductSummary) -> int:
+        """Return the price to show crossed out beside the present one, or 0."""
+        price = sold.prior_price if self.is_in_eu else sold.former_price
+        return price if price > sold.price else 0
 
     def in_emails(self, shop_url: str) -> dict[str, str]:
         """Return the values for the templates of emails. Without a name, an email has that of its sender."""
@@ -225,6 +233,7 @@ class SetupBody(Struct, frozen=True):
     - `texts`: the legal texts that exist in at least one language.
     - `survey`: which variants cannot be bought, and why. In a large shop it covers a sample, and so do `has_shipping`
       and `has_tax`.
+    - `eu`: what consumer law still requires, or null if the shop is not in the EU.
     """
 
     has_name: bool
@@ -240,6 +249,7 @@ class SetupBody(Struct, frozen=True):
     shop_url: str
     texts: tuple[TextName, ...]
     survey: Survey
+    eu: EuDuties | None = None
 
 
 def logo_hash(file: bytes) -> str:

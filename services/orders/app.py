@@ -20,6 +20,7 @@ from services.contracts.shop import KnownShop
 from services.orders.api.admission import SLOTS, OrderAdmission
 from services.orders.api.api_keys import ApiKeyEndpoints
 from services.orders.api.carts import CartApi
+from services.orders.api.compliance import ComplianceApi
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.fulfilment import FulfilmentEndpoints
 from services.orders.api.home import HomeApi
@@ -167,8 +168,11 @@ def create_app(
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
-    api.add(ShopApi(store, known, methods, survey, settings.mailer, settings.templates), tag="The shop")
+    compliance = ComplianceApi(store, catalogue, search)
+    shop = ShopApi(store, known, methods, survey, settings.mailer, settings.templates, compliance.duties)
+    api.add(shop, tag="The shop")
     api.add(HomeApi(store, search, images), tag="The shop")
+    api.add(compliance, tag="EU consumer law")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")

@@ -28,6 +28,7 @@ from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.catalogue import obstacles
 from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import ProductBody
+from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
@@ -289,6 +290,7 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         languages={code: language_name(code) for code in sorted(overlay.languages)},
         decimal_text=decimal_text,
         number_text=number_text,
+        unit_price_data=unit_price_data,
         option_list=_option_list,
         personal=_personal,
         plots=plots,

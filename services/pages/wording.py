@@ -401,6 +401,8 @@ _FIELD_ERRORS: Final = {
     "ends_too_early": N_("The end must come after the start."),
     "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
     "code_taken": N_("A coupon with this code exists already."),
+    "needs_responsible_person": N_("The responsible person must be in the EU."),
+    "invalid_net_quantity": N_("Type a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
     "needs_tax_id": N_("Type a VAT id or a tax number."),
     "invalid_number": N_("Type a whole number."),
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),

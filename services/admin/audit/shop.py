@@ -11,6 +11,7 @@ from services.orders.emails.owner import decode_unsent
 from services.orders.fulfilment.blocked_customers import BLOCKED, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
 from services.orders.records.backups import BACKUP_KEY, decode_backup
+from services.orders.records.compliance import MANUFACTURERS, decode_manufacturer
 from services.orders.records.home import BANNER_KEY, HOME_KEY, StoredHome, decode_home
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import RESTORE_KEY, decode_restore
@@ -58,6 +59,8 @@ async def check_shop(view: View) -> None:
     await _check_email_cursor(view)
     for record in filter(None, await view.get([RESTORE_KEY])):
         view.decode(decode_restore, record)
+    async for record in view.scan(MANUFACTURERS):
+        view.decode(decode_manufacturer, record)
     async for record in view.scan(API_KEYS):
         view.decode(decode_api_key, record)
     async for record in view.scan(BLOCKED):

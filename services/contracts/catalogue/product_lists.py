@@ -24,7 +24,8 @@ class Sort(StrEnum):
 class ProductSummary(Struct, frozen=True):
     """A product in a list, once for all its variants. `sku`, `price` and `former_price` (0 if there is none) are those
     of the cheapest variant. `variants` is their number. `available` is the sum of their units that can be sold, or
-    null if the stock of one is not counted. `picture` is the hash of the first image, or empty."""
+    null if the stock of one is not counted. `picture` is the hash of the first image, or empty. `net_quantity` and
+    `prior_price` are those of the cheapest variant too."""
 
     id: int
     handle: str
@@ -38,6 +39,8 @@ class ProductSummary(Struct, frozen=True):
     available: int | None
     picture: str
     is_active: bool
+    net_quantity: str = ""
+    prior_price: int = 0
 
 
 class SitemapPart(Struct, frozen=True):

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from msgspec import Meta, Struct
 
+from services.contracts.catalogue.compliance import Manufacturer
 from services.shared.store.ids import Timestamp
 
 SKU_CHARS_MAX: Final = 100  # as in WooCommerce
@@ -22,6 +23,7 @@ LINE_PATTERN: Final = rf"\A[^{_UNPRINTABLE}]*\Z"  # a line of text, which may be
 TEXT_CHARS_MAX: Final = 255  # of a name, a tag, an option and the like; as in Shopify
 ITEM_NAME_CHARS_MAX: Final = 300  # of a product's name together with the options of a variant
 DESCRIPTION_CHARS_MAX: Final = 100_000  # Shopify allows 64 KB
+SAFETY_CHARS_MAX: Final = 4000  # of the warnings of a product: a printed page
 VARIANTS_MAX: Final = 250  # of a product. Adjustments of the stock of all of them fill one transaction
 IMAGES_MAX: Final = 250  # of a product; as in Shopify
 TAGS_MAX: Final = 250  # of a product; as in Shopify
@@ -73,7 +75,9 @@ class VariantBody(Struct, frozen=True):
     """A variant of a product.
 
     - `options`: a value for each option of the product. It is empty if the option does not apply.
-    - `former_price`: the price to show crossed out, or 0.
+    - `former_price`: the price to show crossed out, or 0. A shop in the EU shows `prior_price` in its place: the lowest
+      price of the 30 days before the reduction, or 0 if that is unknown or not above the price.
+    - `net_quantity`: such as "750 ml", for the price per kg, litre or metre. Empty for goods sold by the piece.
     - `customer_limit`: 0 if the general limits of the shop apply.
     - `picture`: the hash of one of the product's images, or empty.
     - `available`: how many units can be sold, or null if the stock is not counted.
@@ -92,11 +96,14 @@ class VariantBody(Struct, frozen=True):
     picture: str
     available: int | None
     needs_shipping: bool = True
+    net_quantity: str = ""
+    prior_price: int = 0
 
 
 class ProductBody(Struct, frozen=True):
     """A product with its variants. Customers get only the active variants. `handle` is its name in addresses.
-    `description` is clean HTML. `options` are the names of that in which the variants differ, such as "Size"."""
+    `description` is clean HTML. `options` are the names of that in which the variants differ, such as "Size".
+    `manufacturer` is that of its brand. `safety_information` is plain text."""
 
     id: int
     handle: str
@@ -113,6 +120,8 @@ class ProductBody(Struct, frozen=True):
     created_at: Timestamp
     updated_at: Timestamp
     metadata: dict[str, str] = {}
+    safety_information: str = ""
+    manufacturer: Manufacturer | None = None
 
 
 class SkuBody(Struct, frozen=True, omit_defaults=True):
@@ -137,6 +146,7 @@ class SkuBody(Struct, frozen=True, omit_defaults=True):
     picture: str = ""
     weight_g: int = 0
     needs_shipping: bool = True
+    net_quantity: str = ""
     metadata: dict[str, str] = {}
 
 

@@ -21,6 +21,7 @@ from services.contracts.catalogue.products import (
     VariantBody,
     escaped,
 )
+from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.metadata import Metadata
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
@@ -44,6 +45,7 @@ from services.orders.catalogue.inputs import (
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
+from services.orders.records.compliance import manufacturer_in, manufacturer_key
 from services.orders.records.products import Category, Price, Product, TaxClass, available_in, item_of, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
@@ -80,6 +82,7 @@ class SkuInput(RequestBody, frozen=True):
     tax_class: TaxClass = STANDARD_CLASS
     weight_g: Weight = 0
     needs_shipping: NeedsShipping = True
+    net_quantity: NetQuantity | None = None
     metadata: Metadata = field(default_factory=dict)
 
 
@@ -198,15 +201,15 @@ class ProductApi:
 
     async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
         shown = [one for one in product.variants if one.is_active or is_staff]
-        keys = (on_hand_key(one.sku) for one in shown)
-        tree, levels = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
+        keys = (manufacturer_key(product.brand), *(on_hand_key(one.sku) for one in shown))
+        tree, (maker, *levels) = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
         variants = tuple(
             body_of(VariantBody, one, available=available_in(level) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)
         )
         images = tuple(body_of(PictureBody, one) for one in product.pictures)
-        categories = tree.bodies(product.category_ids)
-        return body_of(ProductBody, product, categories=categories, pictures=images, variants=variants)
+        parts = {"categories": tree.bodies(product.category_ids), "manufacturer": manufacturer_in(maker)}
+        return body_of(ProductBody, product, pictures=images, variants=variants, **parts)
 
 
 class SearchApi:
@@ -246,8 +249,8 @@ class SkuApi:
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
         """Create or replace a product that has no options
 
-        Fields that are left out get their default values. The product keeps its images, its brand, its tags and
-        its metadata. If the shop has `Mug-1`, then `mug-1` names the same product.
+        Fields that are left out get their default values. The product keeps its images, its brand, its tags, its
+        net quantity and its metadata. If the shop has `Mug-1`, then `mug-1` names the same product.
         """
         is_new = False
 
@@ -295,6 +298,7 @@ class SkuApi:
             category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
         given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
         own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
+        own["net_quantity"] = given.variants[0].net_quantity if body.net_quantity is None else body.net_quantity
         shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active", "metadata")}
         variant = replace(given.variants[0], is_active=True, needs_shipping=body.needs_shipping, **own)
         return replace(given, variants=(variant,), category_ids=category_ids, **shared)
@@ -313,7 +317,7 @@ class SkuApi:
             "customer_limit",
             "picture",
         )
-        fields = {name: getattr(item, name) for name in (*own, "weight_g", "needs_shipping")}
+        fields = {name: getattr(item, name) for name in (*own, "weight_g", "needs_shipping", "net_quantity")}
         return body_of(SkuBody, product, category=categories[0].name if categories else "", **fields)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import io
 import secrets
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
@@ -17,6 +18,7 @@ from PIL import Image
 
 import kvstore
 from services.contracts import credit
+from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.catalogue.descriptions import clean_html, is_html
 from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
@@ -153,7 +155,9 @@ class ShopApi:
         survey: ShopSurvey,
         mailer: Mailer | None,
         templates: Templates,
+        eu_duties: Callable[[], Awaitable[EuDuties | None]],
     ) -> None:
+        self._eu_duties = eu_duties
         self._store = store
         self._known = known
         self._methods = methods
@@ -168,7 +172,7 @@ class ShopApi:
     async def read_shop(self, call: Call) -> web.Response:
         """Read the shop's name, and the hash of its logo"""
         shop, revision = await read_shop_and_revision(self._store)
-        return tagged_response(call.request, encode(shop), revision)
+        return tagged_response(call.request, encode(shop), revision, int(shop.charges_vat))
 
     @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
@@ -331,6 +335,7 @@ class ShopApi:
             shop_url=self._templates.shop_url,
             texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
             survey=survey,
+            eu=await self._eu_duties(),
         )
         return json_response(encode(body))
 

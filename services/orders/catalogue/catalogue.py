@@ -174,12 +174,13 @@ class Catalogue:
         reason: str = "",
         files: Sequence[ResizedImage] = (),
         stock_unchanged: Sequence[kvstore.Compare] = (),
+        is_imported: bool = False,
     ) -> ProductWrite:
         """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
         stock on hand, by SKU, with this `reason`, if `stock_unchanged` holds. `files` are images that the store may
         lack. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
         old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
-        product = product_of(given, old, self._ids.next(), now, user_id)
+        product = product_of(given, old, self._ids.next(), now, user_id, is_imported=is_imported)
         assert stock.keys() <= {one.sku for one in product.variants}
         if old is None or old.handle != product.handle:
             product = replace(product, handle=await self._free_handle(product, is_chosen=bool(given.handle)))

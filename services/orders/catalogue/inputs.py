@@ -18,19 +18,23 @@ from services.contracts.catalogue.products import (
     OPTIONS_MAX,
     PRODUCT_CATEGORIES_MAX,
     QUANTITY_MAX,
+    SAFETY_CHARS_MAX,
     SKU_BYTES_MAX,
     TAGS_MAX,
     TEXT_CHARS_MAX,
     VARIANTS_MAX,
     Sku,
 )
+from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.metadata import Metadata, merged_metadata
 from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
-from services.shared.http.bodies import PRINTABLE, RequestBody
+from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.ids import Id
+from services.shared.store.records import body_of
 
 _HASH: Final = "[0-9a-f]{16}"
 _MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in an address
@@ -86,6 +90,7 @@ class VariantInput(RequestBody, frozen=True):
     is_active: bool = True
     picture: Annotated[str, Meta(pattern=rf"\A({_HASH})?\Z")] | None = None
     needs_shipping: NeedsShipping = True
+    net_quantity: NetQuantity = ""
 
 
 class PictureInput(RequestBody, frozen=True):
@@ -116,12 +121,13 @@ class ProductInput(RequestBody, frozen=True):
     pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=IMAGES_MAX)] | None = None
     is_active: bool = True
     metadata: Metadata = msgspec.field(default_factory=dict)
+    safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=ANY_LINES)] = ""
 
 
 def input_of(product: Product) -> ProductInput:
     """Return the input that leaves a product as it is."""
     fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
-    fields["variants"] = tuple(VariantInput(**asdict(variant)) for variant in product.variants)
+    fields["variants"] = tuple(body_of(VariantInput, variant, picture=variant.picture) for variant in product.variants)
     fields["pictures"] = tuple(PictureInput(**asdict(image)) for image in product.pictures)
     return ProductInput(**fields)
 
@@ -133,7 +139,9 @@ def handle_from(name: str) -> str:
     return "-".join(words)[:_MADE_HANDLE_CHARS_MAX].rstrip("-") or "product"
 
 
-def product_of(given: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int) -> Product:
+def product_of(
+    given: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int, *, is_imported: bool = False
+) -> Product:
     """Return the record for an input. `new_id` is used if there is no product `before`. If the input changes nothing,
     return `before` itself. Raises `Problem` `invalid_body`."""
     if given.currency not in MINOR_DIGITS and (before is None or before.currency != given.currency):
@@ -158,7 +166,9 @@ def product_of(given: ProductInput, before: Product | None, new_id: int, at_ms: 
         is_active=given.is_active,
         changed_by=before.changed_by if before else user_id,
         metadata=merged_metadata(before.metadata if before else {}, given.metadata),
+        safety_information=given.safety_information,
     )
+    product = with_history(product, before, at_ms, is_imported=is_imported)
     if before is not None and product == before:
         return before
     return msgspec.structs.replace(product, updated_ms=at_ms, changed_by=user_id)

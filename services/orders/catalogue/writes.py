@@ -54,6 +54,7 @@ NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 # The fields whose changes are in the audit log.
 _OF_PRODUCT: Final = ("name", "handle", "currency", "description", "brand", "category_ids", "is_active", "changed_by")
 _OF_VARIANT: Final = ("price", "former_price", "tax_class", "weight_g", "customer_limit", "is_counted")
+_IF_SET: Final = ("net_quantity", "prior_price")
 
 
 class StoredProduct(Struct, frozen=True):
@@ -187,7 +188,8 @@ def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustm
     now: dict[str, Any] = {}
     for variant in product.variants:
         previous = held.pop(variant.sku, None)
-        fields = difference(previous, variant, (*_OF_VARIANT, "needs_shipping", "is_active"))
+        optional = [name for name in _IF_SET if getattr(previous, name, None) or getattr(variant, name)]
+        fields = difference(previous, variant, (*_OF_VARIANT, "needs_shipping", "is_active", *optional))
         if fields[1]:
             was[variant.sku], now[variant.sku] = fields[0] or None, fields[1]
     for sku, variant in held.items():
@@ -200,6 +202,9 @@ def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustm
         before["pictures"], after["pictures"] = ([one.hash for one in each.pictures] for each in (old, product))
     if old is not None and old.metadata != product.metadata:
         before["metadata"], after["metadata"] = old.metadata, product.metadata
+    if old is not None and old.safety_information != product.safety_information:
+        texts = difference(old, product, ("safety_information",))
+        before, after = before | texts[0], after | texts[1]
     if adjustments:
         after["adjustments"] = {str(one.id): one.delta for one in adjustments}
     return Change(target=events.product(product.id), before=before, after=after)

@@ -167,4 +167,5 @@ def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -
         product.picture,
         product.product_id,
         product.needs_shipping,
+        product.net_quantity,
     )

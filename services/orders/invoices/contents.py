@@ -5,9 +5,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import date, datetime
 from functools import partial
 
+from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
 from services.contracts.prices import Taxed, by_rate, first_units, part_of, whole_line
 from services.orders.records.invoices import Cause, Counter, StoredDocument
@@ -18,10 +19,16 @@ from services.shared.time_zone import shop_zone
 
 
 def document_of(
-    cause: Cause, counter: Counter, settings: Invoicing, order: Order, grant: Grant | None, earlier: Sequence[Summary]
+    cause: Cause,
+    counter: Counter,
+    settings: Invoicing,
+    order: Order,
+    grant: Grant | None,
+    earlier: Sequence[Summary],
+    shipped_ms: int = 0,
 ) -> StoredDocument:
     """Return the document with the number and the time of `counter`. `grant` is the one that the cause names.
-    `earlier` are the order's documents so far, the oldest first."""
+    `earlier` are the order's documents so far, the oldest first. `shipped_ms` is the time of its first parcel, or 0."""
     cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
     invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
     named: Sequence[Summary] = ()
@@ -51,7 +58,7 @@ def document_of(
         number=counter.number,
         kind=cause.kind,
         issued_at=timestamp(counter.issued_ms),
-        issued_on=datetime.fromtimestamp(counter.issued_ms // 1000, shop_zone(settings.time_zone)).date(),
+        issued_on=_day(counter.issued_ms, settings),
         order_id=order.id,
         currency=order.currency,
         total=cause.amount,
@@ -63,6 +70,9 @@ def document_of(
         refund=cause.refund,
         refers_to=Reference(named[0].number, named[0].issued_on) if named else None,
     )
+    delivered_on = None
+    if cause.kind is DocumentKind.INVOICE and settings.seller.address.country in EU_COUNTRIES:
+        delivered_on = _day(shipped_ms, settings) if shipped_ms else sold_on or summary.issued_on
     refunded = _refunded_goods(grant, order), grant is not None and bool(grant.shipping)
     return StoredDocument(
         summary,
@@ -74,7 +84,12 @@ def document_of(
         *refunded,
         cause.edition,
         sold_on,
+        delivered_on,
     )
+
+
+def _day(at_ms: int, settings: Invoicing) -> date:
+    return datetime.fromtimestamp(at_ms // 1000, shop_zone(settings.time_zone)).date()
 
 
 def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:

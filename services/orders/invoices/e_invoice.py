@@ -49,7 +49,7 @@ def xml_of(document: DocumentBody) -> bytes:
         | {"vat_identifier": seller.vat_id, "tax_identifier": seller.tax_number}
         | ({} if seller.vat_id else {"identifiers": {None: seller.tax_number}}),
         "BG-7": _party(document.buyer) if document.buyer else unknown,
-        "BT-72": document.sold_on or summary.issued_on,
+        "BT-72": document.delivered_on or document.sold_on or summary.issued_on,
         "BG-25": [_line(document, place, line) for place, line in enumerate(document.lines, 1)],
         "BG-23": [
             {"BT-116": money(one.net), "BT-117": money(one.tax), "BT-119": rate_text(one.rate)}

@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 
 import kvstore
 from kvstore import Again, JobRun
-from services.contracts.invoices import Summary, before_series
+from services.contracts.invoices import DocumentKind, Summary, before_series
 from services.orders.invoices.contents import document_of
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import readable
@@ -46,7 +46,7 @@ from services.orders.records.invoices import (
     issue_job,
     summary_key,
 )
-from services.orders.records.orders import decode_grant, decode_order, order_key, part_key
+from services.orders.records.orders import decode_grant, decode_order, decode_shipment, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
@@ -84,6 +84,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     causes = await readable(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
+    keys.update(part_key("shipment", cause.order_id, 1) for cause in causes if cause.kind is DocumentKind.INVOICE)
     found = {record.key: record.value for record in await store.get_many(keys) if record is not None}
     earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
@@ -94,7 +95,9 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
             raise LookupError("an earlier document of the order has failed, or is damaged")
         order = decode_order(found[order_key(cause.order_id)])
         grant = decode_grant(found[part_key("grant", order.id, cause.refund)]) if cause.refund else None
-        document = document_of(cause, counter, settings, order, grant, before)
+        parcel = found.get(part_key("shipment", order.id, 1))
+        shipped_ms = decode_shipment(parcel).created_ms if parcel else 0
+        document = document_of(cause, counter, settings, order, grant, before, shipped_ms)
         before.append(document.summary)
         return document
 

@@ -62,17 +62,35 @@ UNITS: Final = b"orders/units/"
 _OPTIONS_CHARS_MAX: Final = 200  # in the name of an item. The rest is left for the product's name
 
 
+class PriceHistory(Struct, frozen=True, omit_defaults=True):
+    """What the shop knows about the earlier prices of a variant. `catalogue/prior_prices.py` has the rules.
+
+    - `since_ms`: when the present price began. `known_from_ms`: prices before this moment are unknown.
+    - `past`: prices with the moment at which each ended, ascending in both.
+    - `lowest`: the lowest known price of the 30 days before the last change, or before a progressive reduction began.
+    - `is_complete`: all prices of those 30 days are known. Otherwise `confirmed` is what staff have confirmed, or 0.
+    """
+
+    since_ms: int
+    known_from_ms: int = 0
+    past: tuple[tuple[int, int], ...] = ()
+    lowest: int | None = None
+    is_complete: bool = False
+    confirmed: int = 0
+
+
 class Variant(Struct, frozen=True, omit_defaults=True):
     """A form in which a product is sold, such as one size of it.
 
     - `options`: a value for each option of the product. It is empty if the option does not apply.
-    - `former_price`: the price to show crossed out, or 0.
+    - `former_price`: the price to show crossed out, or 0. A shop in the EU shows `prior_price` in its place.
     - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one unit, in grams.
     - `customer_limit`: how many units a customer may have in one order, and in all unpaid orders together. With 0 the
       shop's general limits apply (`limits.py`).
     - `is_counted`: false if the variant is never sold out. Then orders leave its stock alone.
     - `picture`: the hash of one of the product's images, or empty.
     - `needs_shipping`: false for a service or a download. Then it adds nothing to the shipping costs.
+    - `net_quantity`: such as "750 ml", or empty. `history`: None if no earlier price is known.
     """
 
     sku: str
@@ -87,6 +105,27 @@ class Variant(Struct, frozen=True, omit_defaults=True):
     is_active: bool = True
     picture: str = ""
     needs_shipping: bool = True
+    net_quantity: str = ""
+    history: PriceHistory | None = None
+
+    @property
+    def is_reduced(self) -> bool:
+        return self.former_price > self.price
+
+    @property
+    def prior_price(self) -> int:
+        """The lowest price of the 30 days before the reduction, or 0 if it is unknown or not above the price."""
+        if self.history is None or not self.is_reduced:
+            return 0
+        prior = (self.history.lowest or 0) if self.history.is_complete else self.history.confirmed
+        return prior if prior > self.price else 0
+
+    @property
+    def price_to_confirm(self) -> int:
+        """The `prior_price` after a confirmation by staff, or 0 if there is nothing to confirm."""
+        history = self.history or PriceHistory(0)
+        claimed = self.former_price if history.lowest is None else min(self.former_price, history.lowest)
+        return claimed if claimed > self.price and not (history.is_complete or history.confirmed) else 0
 
 
 class ProductImage(Struct, frozen=True, omit_defaults=True):
@@ -125,6 +164,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_active: bool = True
     changed_by: int = 0
     metadata: dict[str, str] = {}
+    safety_information: str = ""
 
 
 class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -146,6 +186,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     picture: str = ""
     is_removed: bool = False
     needs_shipping: bool = True
+    net_quantity: str = ""
 
 
 class Category(Struct, frozen=True, tag_field="v", tag=1):
@@ -192,6 +233,7 @@ def item_of(product: Product, variant: Variant) -> Item:
         weight_g=variant.weight_g,
         picture=variant.picture or (product.pictures[0].hash if product.pictures else ""),
         needs_shipping=variant.needs_shipping,
+        net_quantity=variant.net_quantity,
     )
 
 

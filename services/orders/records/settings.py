@@ -28,6 +28,7 @@ from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, T
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.shared.events.records import UNKNOWN_GRANT, Grant
+from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import record_of, revision_of
@@ -132,6 +133,15 @@ async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
     pages = tuple(PageLink(*astuple(decode_title(one.value))) for one in titles.records)
     tables = decode_tables(priced.value) if priced else StoredTables()
     country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
-    charges_vat = any(row.rate for row in tables.tax_rates)
+    charges_vat = _has_rate_now(tables)
     shop = replace(shop_in(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat, pages=pages)
     return shop, sum(map(revision_of, (*records, *titles.records)))
+
+
+def _has_rate_now(tables: StoredTables) -> bool:
+    """Return whether a tax rate above 0 is in force. A small business may enter next year's rates in advance."""
+    now = timestamp(now_ms())
+    begun = sorted(
+        (row for row in tables.tax_rates if (row.starts_at or "") <= now), key=lambda row: row.starts_at or ""
+    )
+    return any({(country, row.tax_class): row.rate for row in begun for country in row.countries}.values())

@@ -11,6 +11,7 @@ from markupsafe import Markup
 
 from services.contracts.catalogue.product_lists import ProductSummary, Sort
 from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
@@ -52,13 +53,15 @@ def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
     """Return the schema.org data of a list, for a script element. A template needs several times as long for it."""
     items = []
     for position, one in enumerate(products, 1):
-        offers = {
+        offers: dict[str, object] = {
             "@type": "AggregateOffer",
             "lowPrice": decimal_text(one.price, one.currency),
             "highPrice": decimal_text(one.highest_price, one.currency),
             "priceCurrency": one.currency,
             "availability": f"https://schema.org/{'OutOfStock' if one.available == 0 else 'InStock'}",
         }
+        if one.net_quantity and one.variants == 1:
+            offers["priceSpecification"] = unit_price_data(one.price, one.currency, one.net_quantity)
         url = f"{origin}/products/{escaped(one.handle)}"
         item = {"@type": "Product", "name": one.name, "url": url, "offers": offers}
         items.append({"@type": "ListItem", "position": position, "item": item})

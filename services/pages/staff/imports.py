@@ -26,6 +26,7 @@ _FIELDS: Final = {
     "price": N_("Price"), "former_price": N_("Former price"), "barcode": N_("Barcode"), "tax_class": N_("Tax class"),
     "weight_g": N_("Weight in grams"), "customer_limit": N_("Limit per order"), "picture": N_("Image"),
     "is_counted": N_("The stock is counted"), "needs_shipping": N_("Needs shipping"), "stock": N_("Stock"),
+    "net_quantity": N_("Net quantity"), "safety_information": N_("Warnings and safety information"),
 }  # fmt: skip
 
 

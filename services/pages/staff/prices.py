@@ -25,6 +25,7 @@ Json = dict[str, Any]
 
 
 async def show_tables(visit: Visit) -> View:
+    await visit.known_shop.refresh()  # a change of the tables leads here, and the owner should see its effect at once
     reply = await visit.orders.send("GET", TABLES)
     tables = reply.decoded(PriceTables)
     taxed = {country for row in tables.tax_rates for country in row.countries}

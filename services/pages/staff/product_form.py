@@ -23,7 +23,7 @@ from services.pages.visitor.visit import Visit, as_typed
 
 NEW: Final = "-new"  # the key of the empty fields for one more variant
 EMPTY_OPTIONS: Final = 2  # one save can add size and colour
-_TEXTS: Final = ("name", "handle", "description", "brand", "currency")
+_TEXTS: Final = ("name", "handle", "description", "brand", "currency", "safety_information")
 _OF_VARIANT: Final = ("sku", "barcode", "tax_class", "weight_g", "customer_limit")
 
 
@@ -44,6 +44,7 @@ def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader
         own = {name: str(getattr(one, name) or "") for name in _OF_VARIANT}
         own["price"] = reader.amount(one.price, product.currency)
         own["former_price"] = reader.amount(one.former_price, product.currency) if one.former_price else ""
+        own["net_quantity"] = reader.net_quantity(one.net_quantity)
         own["is_counted"] = "on" if one.is_counted else ""
         own["no_shipping"] = "" if one.needs_shipping else "on"
         if product.options:
@@ -108,7 +109,7 @@ class ProductForm:
             tags = _distinct(re.split("[,，]", visit.text("tags")))
         variants = [msgspec.structs.asdict(row.variant) for row in self.rows]
         for variant in variants:
-            del variant["available"]
+            del variant["available"], variant["prior_price"]
             if variant["picture"] not in self._images:
                 variant["picture"] = ""
         return {
@@ -186,6 +187,9 @@ class ProductForm:
 
     def _read_row(self, key: str) -> Row:
         visit, former = self._visit, f"former_price{key}"
+        typed = visit.text(f"net_quantity{key}")
+        if (net_quantity := typed and visit.reader.parse_net_quantity(typed)) is None:
+            raise wrong_field(f"net_quantity{key}", "invalid_net_quantity")
         variant = VariantBody(
             sku=visit.text(f"sku{key}"),
             price=visit.amount("all_prices" if visit.text("all_prices") else f"price{key}", self._currency),
@@ -200,6 +204,7 @@ class ProductForm:
             picture=visit.text(f"picture{key}"),
             available=None,
             needs_shipping=f"no_shipping{key}" not in visit.form,
+            net_quantity=net_quantity,
         )
         return Row(variant, key, visit.number(f"delta{key}", 0))
 
@@ -227,11 +232,12 @@ class ProductForm:
 
     def _add_variants(self, option: int, values: tuple[str, ...]) -> None:
         """Add each value to each combination of the other options that lacks it. The new variant is a copy of the first
-        one with that combination, without its barcode and its stock."""
+        one with that combination, without its barcode, its net quantity and its stock."""
         known = {row.variant.options for row in self.rows}
         for row in list(self.rows):
             for value in values:
-                variant = msgspec.structs.replace(_with_value(row.variant, option, value), sku="", barcode="")
+                copy = _with_value(row.variant, option, value)
+                variant = msgspec.structs.replace(copy, sku="", barcode="", net_quantity="")
                 if variant.options not in known:
                     known.add(variant.options)
                     self.rows.append(Row(variant, row.key, made_by=f"values-{option}"))

@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from anyascii import anyascii
 
 from services.contracts import credit
+from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     PAGE_NAME,
@@ -41,6 +42,7 @@ class Step(NamedTuple):
     title: str
     address: str
     is_done: bool
+    is_eu_duty: bool = False
 
 
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
@@ -61,7 +63,19 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("owner", N_("Emails to the owner"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )
-    return setup, {step.name: step for step in steps}
+    return setup, {step.name: step for step in (*steps, *(_eu_steps(setup.eu) if setup.eu else ()))}
+
+
+def _eu_steps(eu: EuDuties) -> list[Step]:
+    duties = (
+        ("manufacturers", N_("Manufacturers"), eu.without_manufacturer == 0),
+        ("prior-prices", N_("Crossed-out prices"), eu.with_unconfirmed_price == 0),
+        ("guarantee", N_("Notice of the legal guarantee"), eu.has_guarantee_notice),
+    )
+    steps = [Step(name, title, f"/staff/eu-law#{name}", is_done, is_eu_duty=True) for name, title, is_done in duties]
+    if eu.has_net_prices:
+        steps.append(Step("gross", N_("Show prices including VAT"), "/staff/prices", is_done=False, is_eu_duty=True))
+    return steps
 
 
 async def show_setup(visit: Visit) -> View:

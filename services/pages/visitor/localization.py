@@ -18,6 +18,7 @@ import i18naddress
 from babel import Locale, UnknownLocaleError, dates, numbers, units
 
 from services.contracts.addresses import COUNTRIES, DELIVERED_BY_PHONE, PostalAddress, address_lines
+from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
 from services.shared.overlay import NO_OVERLAY, Overlay
@@ -99,6 +100,26 @@ class Reader:
         if len(part) > digits or (len(part) == 3 and mark != numbers.get_decimal_symbol(self._locale)):
             return None
         return int(whole + part.ljust(digits, "0"))
+
+    def net_quantity(self, net_quantity: str) -> str:
+        """Return a `NetQuantity` as the reader would type it."""
+        amount, _, unit = net_quantity.partition(" ")
+        return f"{amount.replace('.', numbers.get_decimal_symbol(self._locale))} {_symbol(unit)}".strip()
+
+    def parse_net_quantity(self, text: str) -> str | None:
+        """Return the `NetQuantity` that the reader has typed, or None. As in `parse_amount`, three digits after the
+        mark need the reader's own mark."""
+        found = re.fullmatch(r"([0-9]{1,7})(?:([.,])([0-9]{1,4}))? *(\w+)", unicodedata.normalize("NFKC", text).lower())
+        if found is None or found[4] not in UNITS:
+            return None
+        if len(found[3] or "") == 3 and found[2] != numbers.get_decimal_symbol(self._locale):
+            return None
+        return net_quantity_of(Decimal(f"{found[1]}.{found[3] or 0}"), found[4])
+
+    def unit_price(self, price: int, currency: str, net_quantity: str) -> str:
+        """Return the price per kilogram, litre or metre, such as "€8.00/l"."""
+        amount, unit = price_per_base_unit(price, net_quantity)
+        return f"{self.money(amount, currency)}/{_symbol(unit)}"
 
     def rate(self, rate: int) -> str:
         """Return a tax rate in percent, without the sign."""
@@ -258,3 +279,7 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
         has_district=country in DELIVERED_BY_PHONE,
         needs_phone=country in DELIVERED_BY_PHONE,
     )
+
+
+def _symbol(unit: str) -> str:
+    return unit.replace("2", "²").replace("3", "³")

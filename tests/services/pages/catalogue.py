@@ -34,7 +34,8 @@ _STAFF_CODES = """
     no_delivery_address too_many_notes amount_not_due no_enrolment invalid_name invalid_percent invalid_countries
     rate_twice taxed_export period_too_long needs_home_tax percent_or_amount ends_too_early invalid_code code_taken
     needs_tax_id duplicate too_many_variants stock_of_variants other_digits too_many_api_keys no_scope
-    refund_outstanding no_such_product too_many_featured days_reversed pickup_abroad
+    refund_outstanding no_such_product too_many_featured days_reversed pickup_abroad needs_responsible_person
+    invalid_net_quantity
 """
 _STAFF_TABLES = "ROLES SERVICES WORK_LISTS ATTENTION OWNER_EMAILS ALERTS JOB_KINDS SCOPES"
 _STAFF_WORDING = {

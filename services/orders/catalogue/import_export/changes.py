@@ -13,7 +13,7 @@ from services.orders.catalogue.import_export.entries import Entry
 from services.orders.catalogue.import_export.merging import Merged, known_images, sources_of
 from services.orders.records.products import Product
 
-_OF_PRODUCT: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active")
+_OF_PRODUCT: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active", "safety_information")
 _Fields = dict[str, dict[str, object]]  # by SKU. Those of the product have an empty one
 
 
@@ -62,6 +62,7 @@ def _fields(product: Product) -> _Fields:
         | {
             "price": amount_text(one.price, product.currency),
             "former_price": amount_text(one.former_price, product.currency) if one.former_price else "",
+            "history": None,  # it follows from the prices
             "picture": images.get(one.picture, ""),
         }
         for one in product.variants

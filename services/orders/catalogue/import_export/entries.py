@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable
+from contextlib import suppress
 from decimal import ROUND_HALF_UP, Decimal
 from typing import Any, Final, Literal
 
@@ -12,6 +13,7 @@ import msgspec
 from msgspec import Struct, field
 
 from services.contracts.catalogue.imports import Remark, RemarkCode
+from services.contracts.catalogue.unit_prices import net_quantity_of
 from services.contracts.currencies import MINOR_DIGITS
 
 GRAMS: Final = {"g": Decimal(1), "kg": Decimal(1000), "lb": Decimal("453.59237"), "oz": Decimal("28.349523125")}
@@ -156,6 +158,11 @@ def line(cell: str) -> str:
     return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff]+", " ", cell).strip()
 
 
+def lines(cell: str) -> str:
+    """Return a cell as plain text with line feeds."""
+    return "\n".join(map(line, cell.splitlines()))
+
+
 def parts(cell: str, separator: str = ",") -> list[str]:
     """Return the parts of a list. A backslash keeps a separator in its part: `a\\, b`. The backslashes stay."""
     found = re.findall(rf"(?:\\.|[^{separator}])+", cell, re.DOTALL)
@@ -229,6 +236,18 @@ def stock_of(entry: Entry, row: Row) -> int | None:
     if count < 0:
         entry.warn(row.number, "negative_stock", row["stock"])
     return max(int(count), 0)
+
+
+def net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
+    """Return the field `net_quantity`, if the row has one that can be read. `1,000` cannot: it may be 1 or 1000."""
+    cell = row["net_amount"]
+    if not cell:
+        return {"net_quantity": ""} if "net_amount" in row.cells else {}
+    with suppress(Refused):
+        if "," not in cell or not _THOUSANDS.search(cell):
+            return {"net_quantity": net_quantity_of(value, unit) if (value := number(cell)) else ""}
+    entry.warn(row.number, "value_left_out", f"{cell} {unit}")
+    return {}
 
 
 def weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:

@@ -15,6 +15,7 @@ from typing import Final
 import kvstore
 from services.contracts.catalogue.imports import REASONS, FieldChange, Remark
 from services.contracts.catalogue.products import OPTIONS_MAX
+from services.contracts.catalogue.unit_prices import UNITS
 from services.contracts.currencies import decimal_text
 from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.import_export.entries import escaped
@@ -95,6 +96,7 @@ def _rows(
         "name": product.name,
         "description": product.description,
         "brand": product.brand,
+        "safety_information": product.safety_information,
         "tags": ", ".join(map(escaped, product.tags)),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),
@@ -111,7 +113,10 @@ def _rows(
 
 
 def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) -> Cells:
+    amount, _, unit = variant.net_quantity.partition(" ")
+    measures = {"net_amount": amount, "net_unit": unit, "base_amount": 1, "base_unit": UNITS[unit][0]} if unit else {}
     return {
+        **measures,
         "sku": _Code(variant.sku),
         "currency": currency,
         "needs_shipping": str(variant.needs_shipping).lower(),

@@ -259,7 +259,7 @@ class Importer:
         variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
         given = replace(given, variants=tuple(variants))
         write = await self._catalogue.prepare(
-            given, before, self._by, stock=deltas, reason=REASON, stock_unchanged=compare
+            given, before, self._by, stock=deltas, reason=REASON, stock_unchanged=compare, is_imported=True
         )
         items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
         if before is None:

@@ -25,7 +25,9 @@ from services.orders.catalogue.inputs import ProductInput, VariantInput, input_o
 from services.orders.records.products import Product
 
 # If one of these fields is not valid, the row is imported without it.
-_DISPENSABLE: Final = frozenset({"barcode", "weight_g", "former_price", "brand", "tags", "description", "category_ids"})
+_DISPENSABLE: Final = frozenset(
+    {"barcode", "weight_g", "former_price", "net_quantity", "brand", "tags", "description", "category_ids"}
+)
 _PRICES: Final = frozenset({"price", "former_price", "currency"})
 _SOURCE_CHARS_MAX: Final = 500  # so 250 images leave room in the product's record
 

@@ -42,7 +42,7 @@ _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps 
 _PRICES: Final = ("price", "sale_price", "former_price")
 _CLEARABLE: Final = _LONG - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
-    "tracker", "stock", "alt", "variant_picture",
+    "tracker", "stock", "alt", "variant_picture", "net_amount", "safety_information",
 }  # fmt: skip
 _YES_OR_NO: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
 _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})

@@ -38,6 +38,10 @@ COLUMNS: Final = {
     "former_price": "Variant Compare At Price|Compare-at price",
     "needs_shipping": "Variant Requires Shipping|Requires shipping",
     "taxable": "Variant Taxable|Charge tax",
+    "net_amount": "Unit Price Total Measure",
+    "net_unit": "Unit Price Total Measure Unit",
+    "base_amount": "Unit Price Base Measure",  # only written: the base unit follows from the net quantity
+    "base_unit": "Unit Price Base Measure Unit",
     "barcode": "Variant Barcode|Barcode|Variant Barcodes|Barcodes",
     "picture": "Image Src|Product image URL",
     "position": "Image Position",
@@ -51,6 +55,7 @@ COLUMNS: Final = {
     "customer_limit": "Variant Customer Limit",
     "is_active": "Variant For Sale",
     "stock_revision": "Variant Stock Revision",
+    "safety_information": "Safety Information",
 }
 _ALT_CHARS_MAX: Final = 512  # of the text that describes an image
 _NO_VALUE: Final = "default title"
@@ -78,7 +83,9 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
     entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else handle_of(first))
     own = next(filter(None, map(entries.currency_in, (first, *rows))), "")
     entry.currency, entry.says_currency = own or currency, bool(own)
-    entry.fields = given(first, name=line, description=str, brand=line, tags=entries.names)
+    entry.fields = given(
+        first, name=line, description=str, brand=line, tags=entries.names, safety_information=entries.lines
+    )
     if "published" in first.cells or "status" in first.cells:
         entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
     if first["gift_card"] and is_yes(first["gift_card"]):
@@ -139,7 +146,7 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
     fields: dict[str, Any] = given(row, barcode=line, is_active=is_yes, needs_shipping=is_yes)
-    fields |= entries.weight(entry, row, "g")
+    fields |= entries.weight(entry, row, "g") | entries.net_quantity(entry, row, row["net_unit"])
     if row["price"]:
         fields |= {"price": entries.amount(entry, row, "price", currency), "currency": currency}
     if "former_price" in row.cells:

@@ -60,6 +60,8 @@ COLUMNS: Final = {
     "currency": "Currency",  # WooCommerce has none
     "position": "Position|位置|Posición",
     "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",
+    "net_amount": "Meta: _unit_product|Produkteinheit",  # these two are of the extension Germanized
+    "net_unit": "Meta: _unit|Einheit",
     "option #": "Attribute # name|属性 # 名称|屬性 # 名稱|Attribut # Name|Nom de l'attribut #|Nombre del atributo #",
     "value #": "Attribute # value(s)|属性 # 值|屬性 # 值|Attribut # Wert(e)|Valeur(s) de l'attribut #"
     "|Valor(es) del atributo #",
@@ -193,6 +195,8 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         raise Refused("unknown_currency", currency)
     fields = given(row, barcode=line) | _prices(entry, row, currency, today) | entries.weight(entry, row, unit)
     one = VariantEntry(row.number, line(row["sku"]), (), fields, defaults=entries.weight(entry, parent, unit))
+    measured = row if "net_amount" in row.cells else parent
+    fields |= entries.net_quantity(entry, measured, row["net_unit"] or parent["net_unit"])
     if "sale_price" in row.cells and not row["price"]:
         one.lone_price = "sale"
     elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:

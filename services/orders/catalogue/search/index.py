@@ -13,6 +13,7 @@ makes a product appear in lists, and `analyse` later adds its words.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,8 +27,10 @@ from sortedcontainers import SortedKeyList, SortedList
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import Sort
 from services.contracts.catalogue.products import PRICE_MAX
+from services.orders.catalogue.prior_prices import has_unconfirmed_price
 from services.orders.catalogue.search.typos import Vocabulary
 from services.orders.catalogue.search.words import Analyser, Wanted, code_of, words_of
+from services.orders.records.compliance import brand_code
 from services.orders.records.products import Product, Variant
 
 # A currency and a tax class, then which extreme is meant, and a value that is lowest for the most extreme variant.
@@ -68,6 +71,9 @@ class Entry(Struct, frozen=True, gc=False):
     counted_skus: tuple[str, ...] | None
     picture: str
     is_active: bool
+    net_quantity: str
+    prior_price: int
+    brand: str
 
 
 _KEYS: Final[Mapping[Sort, Callable[[Entry], Key]]] = {
@@ -124,6 +130,10 @@ class Postings(Generic[K]):
         single = BitMap([slot for slot in found if isinstance(slot, int)])
         return BitMap.union(single, *[slots for slots in found if isinstance(slots, BitMap)])
 
+    def counts(self) -> Iterator[tuple[K, int]]:
+        """Iterate over the keys, each with the number of its slots."""
+        return ((key, 1 if isinstance(slots, int) else len(slots)) for key, slots in self._slots.items())
+
     def between(self, lowest: K | None, highest: K | None) -> Iterator[K]:
         """Iterate over the keys from `lowest` to `highest`, both included. A bound may be None."""
         keys: Iterator[K] = self._keys.irange(lowest, highest)
@@ -162,7 +172,10 @@ class Found(NamedTuple):
 
 
 class SearchIndex:
-    """`all`, `active` (for sale) and `unanalysed` (unknown to `find`) are sets of slots. Do not change them."""
+    """`all`, `active` (for sale) and `unanalysed` (unknown to `find`) are sets of slots. Do not change them.
+
+    `goods` are the products for sale that need shipping, and so a manufacturer. `brands` has only these. `unconfirmed`
+    has the ids of the products with a prior price to confirm."""
 
     def __init__(self, analyser: Analyser) -> None:
         self._analyser = analyser
@@ -171,10 +184,12 @@ class SearchIndex:
         self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
         self._names, self._labels, self._descriptions, self._codes = Terms(), Terms(), Terms(), Terms()
         self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
+        self.goods, self.brands, self.unconfirmed = BitMap(), Postings[str](), SortedList()
         self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
             (self.currencies, lambda one: {one.currency}),
             (self.categories, lambda one: set(one.category_ids)),
             (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
+            (self.brands, lambda one: {brand_code(one.brand)} if _is_goods(one) else set()),
         )
         self._extremes = Postings[Extreme]()
         self._sorted: dict[Sort, SortedKeyList] = {}
@@ -216,13 +231,22 @@ class SearchIndex:
         for postings, keys_of in self._filters:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
         if before is not None:
-            for slots in (*self._sorted.values(), self.all, self.active):
+            for slots in (*self._sorted.values(), self.all, self.active, self.goods):
                 slots.discard(slot)
+            self.unconfirmed.discard(before.id)
             del self._entries[slot]
         if after is not None:
             entry = self._entries[slot] = _entry_of(after)
             for slots in (*self._sorted.values(), self.all, *([self.active] if entry.is_active else [])):
                 slots.add(slot)
+            if _is_goods(after):
+                self.goods.add(slot)
+            if has_unconfirmed_price(after):
+                self.unconfirmed.add(after.id)
+
+    def brand_name(self, code: str) -> str:
+        """Return a key of `brands` as one of its products spells it."""
+        return self._entries[self.brands.having([code]).min()].brand
 
     def name_categories(self, names: Mapping[int, str]) -> None:
         """Set the text by which each category is found, by its id."""
@@ -377,6 +401,10 @@ def _shown_variants(product: Product) -> tuple[Variant, ...]:
     return tuple(variant for variant in product.variants if variant.is_active) or product.variants
 
 
+def _is_goods(product: Product) -> bool:
+    return product.is_active and any(one.is_active and one.needs_shipping for one in product.variants)
+
+
 def _codes_of(product: Product) -> set[str]:
     return {code_of(code) for variant in product.variants for code in (variant.sku, variant.barcode) if code}
 
@@ -398,4 +426,7 @@ def _entry_of(product: Product) -> Entry:
         counted_skus=tuple(one.sku for one in variants) if all(one.is_counted for one in variants) else None,
         picture=product.pictures[0].hash if product.pictures else "",
         is_active=product.is_active and cheapest.is_active,
+        net_quantity=cheapest.net_quantity,
+        prior_price=cheapest.prior_price,
+        brand=sys.intern(product.brand),
     )

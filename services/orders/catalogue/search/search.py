@@ -190,9 +190,20 @@ class ProductSearch:
             raise _not_ready()
         return is_filled()
 
+    async def fresh_index(self) -> SearchIndex:
+        """Return the index, once it has all changes so far. Raises `Problem` `search_not_ready`."""
+        await self._reach(revision_of(await self._store.get(PRODUCTS_CHANGED)))
+        return self._index
+
+    async def index_if_fresh(self) -> SearchIndex | None:
+        """Return the same as `fresh_index`, or None if that would take more than a moment."""
+        revision = revision_of(await self._store.get(PRODUCTS_CHANGED))
+        await self._until(lambda: self._revision >= revision, _PARTIAL_AFTER_S)
+        return self._index if self._revision >= revision else None
+
     async def sitemap(self, part: int) -> SitemapPart:
         """Return a part of the catalogue, counted from 1. Raises `Problem`: `not_found`, `search_not_ready`."""
-        await self._reach(revision_of(await self._store.get(PRODUCTS_CHANGED)))
+        await self.fresh_index()
         parts = math.ceil(len(self._index.all) / _SITEMAP_PART) or 1
         if not 1 <= part <= parts:
             raise Problem("not_found", f"The sitemap has only the parts from 1 to {parts}")

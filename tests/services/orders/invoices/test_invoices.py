@@ -22,6 +22,7 @@ from demo.seed.prices import INVOICING, TABLES
 from services.admin.audit.run import audit
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
+from services.contracts.states import ShipmentState
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.export import export
@@ -29,13 +30,14 @@ from services.orders.order.order_store import OrderStore
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Charge
 from services.orders.records.invoices import WAITING, Cause, Counter, buyer_key
-from services.orders.records.orders import ShipTo, address_key
+from services.orders.records.orders import Shipment, ShipTo, address_key, part_key
 from services.orders.rules import payment_rules, reconciliation_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.reconciliation_rules import reconcile
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
@@ -98,6 +100,18 @@ def test_money_beyond_the_total_does_not_stop_the_invoices() -> None:
     cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
     settings = Invoicing(first.seller, True, "UTC", 10)
     assert document_of(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
+
+
+async def test_an_invoice_has_the_day_of_the_first_parcel(paid: PaidShop) -> None:
+    waiting, shipped = await sold(paid), await sold(paid, "ch_2")
+    parcel = Shipment(shipped, 1, next(iter(ShipmentState)), (), "dhl", "", 10**12, 10**12)
+    await paid.shop.store.put(part_key("shipment", shipped, 1), encode(parcel))
+    assert await issuing.issue_all(paid.shop.store)
+    invoice = await paid.get(f"/v1/orders/{waiting}/documents/1")
+    assert invoice["delivered_on"] == invoice["summary"]["issued_on"]
+    assert (await paid.get(f"/v1/orders/{shipped}/documents/2"))["delivered_on"] == "2001-09-09"
+    xml = await paid.shop.orders.get(f"/v1/orders/{shipped}/documents/2/xml", headers=paid.buyer.headers)
+    assert ">20010909<" in await xml.text()
 
 
 async def test_staff_find_an_order_by_its_invoice(paid: PaidShop) -> None:

@@ -12,7 +12,7 @@ async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
     assert "New orders get no invoices" in (await staff.open("/staff/invoices")).text()
     await staff.submit("save", {**ADDRESS, "name": "Shop Ltd"}, 422)
-    await staff.submit("save", {"vat_id": "de 123456789", "keep_years": 8})
+    await staff.submit("save", {"vat_id": "de 123456789", "keep_years": 8, "country": "DE", "postal_code": "10115"})
     assert "New orders get no invoices" not in staff.text()
 
     await customer.buy({"cup": 2})
@@ -21,6 +21,7 @@ async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     await customer.open(address)
     assert "DE123456789" in customer.text("#seller")
     assert "€25.00" in customer.text("#taxes tfoot")
+    assert "the delivery date is the invoice date" in customer.text("#delivery-date")
     assert (await customer.open(f"{address}/xml")).status == 200
     assert (await (await pages.customer()).open(address)).status == 404
     assert "8 years" in (await customer.open("/account/data")).text("#invoices-kept")

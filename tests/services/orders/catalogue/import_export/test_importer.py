@@ -62,9 +62,9 @@ async def test_a_file_of_shopify(store: kvstore.Client) -> None:
     report = await imported(store, "Handle,Title,Variant SKU,Variant Price\ntee,,0012,5\nnew,New,card-10,1\n")
     assert said(report) == {(3, "repeated_sku")}
     after = (await products(store))["tee"]
-    assert after == replace(
-        tee, variants=(replace(tee.variants[0], price=500), tee.variants[1]), updated_ms=after.updated_ms
-    )
+    reduced = replace(tee.variants[0], price=500, history=after.variants[0].history)
+    assert after == replace(tee, variants=(reduced, tee.variants[1]), updated_ms=after.updated_ms)
+    assert [price for price, _ in reduced.history.past] == [tee.variants[0].price]
 
 
 async def test_a_file_of_woocommerce(store: kvstore.Client) -> None:

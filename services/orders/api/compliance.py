@@ -1,0 +1,244 @@
+"""Endpoints for the duties of a shop in the EU: manufacturers, prior prices, and the notice of the legal guarantee.
+
+The search index knows which products lack something, so no request scans the catalogue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from bisect import bisect_right
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta, convert, to_builtins
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.addresses import COUNTRIES, EU_COUNTRIES
+from services.contracts.catalogue.compliance import (
+    BrandBody,
+    ConfirmedPrices,
+    EuDuties,
+    Manufacturer,
+    UnconfirmedPrice,
+    UnconfirmedPrices,
+)
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX
+from services.contracts.prices import PriceMode
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.inputs import Line
+from services.orders.catalogue.prior_prices import has_unconfirmed_price, with_confirmed_prices
+from services.orders.catalogue.resizing import resize_upload
+from services.orders.catalogue.search.search import ProductSearch
+from services.orders.catalogue.writes import product_write
+from services.orders.records.compliance import (
+    GUARANTEE_NOTICES,
+    MANUFACTURERS,
+    StoredManufacturer,
+    manufacturer_in,
+    manufacturer_key,
+)
+from services.orders.records.prices import TABLES_KEY, decode_tables
+from services.orders.records.products import PRODUCTS_CHANGED, item_of
+from services.orders.records.settings import read_shop
+from services.shared.api.endpoints import Access, Call, Query, delete, get, post, put
+from services.shared.api.uploads import Media, Upload
+from services.shared.http.bodies import Name, RequestBody, Text
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.ids import ID_MAX, Id, now_ms
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, read_values
+
+_WEBP: Final = "image/webp"
+_BRANDS_LISTED: Final = 200  # nobody reads a longer list, and the others move up as these get their manufacturers
+_PRICES_LISTED: Final = 20  # products. Each may have 400 KB and 250 variants
+_CONFIRMED_AT_ONCE: Final = 50  # products. Each takes a transaction, and the request should end within a few seconds
+
+Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["de"])]
+
+
+class BusinessInput(RequestBody, frozen=True):
+    """The fields of `Business`."""
+
+    name: Name
+    address: Text
+    country: Annotated[str, Meta(max_length=2, examples=["DE"], extra_json_schema={"enum": sorted(COUNTRIES)})]
+    electronic_address: Name
+
+
+class ManufacturerInput(BusinessInput, frozen=True):
+    """The fields of `Manufacturer`."""
+
+    responsible_person: BusinessInput | None = None
+
+
+class BrandQuery(Query, frozen=True):
+    brand: Annotated[Line, Meta(description="Capitals do not matter. Leave it out for products without a brand.")] = ""
+
+
+class PriceConfirmationInput(RequestBody, frozen=True):
+    """Products that have changed since `revision` are left out, because you have not seen their prices. With
+    `product_id` only that product is confirmed, and otherwise those with an id above `after`."""
+
+    revision: Annotated[int, Meta(ge=0, le=ID_MAX)]
+    product_id: Id | None = None
+    after: Annotated[int, Meta(ge=0, le=ID_MAX)] = 0
+
+
+class ComplianceApi:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, search: ProductSearch) -> None:
+        self._store = store
+        self._catalogue = catalogue
+        self._search = search
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._resizing = asyncio.Lock()  # one image at a time: it may need some hundred MB
+
+    async def duties(self) -> EuDuties | None:
+        """Return what the shop still lacks, or None if it is not in the EU. Raises `KvError`."""
+        shop = await read_shop(self._store)
+        if not shop.is_in_eu:
+            return None
+        known, languages, tables = await asyncio.gather(
+            self._names_below(MANUFACTURERS),
+            self._names_below(GUARANTEE_NOTICES),
+            read_values(self._store, [TABLES_KEY], decode_tables),
+        )
+        is_net = shop.charges_vat and any(one.prices is PriceMode.NET for one in tables)
+        index = await self._search.index_if_fresh()
+        if index is None:
+            return EuDuties(None, None, bool(languages), is_net)
+        lacking = len(index.goods) - len(index.brands.having(known))
+        return EuDuties(lacking, len(index.unconfirmed), bool(languages), is_net)
+
+    @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))
+    async def list_brands(self, call: Call) -> web.Response:
+        """List the brands of the goods for sale
+
+        At most 200 are listed: first those without a manufacturer, and of these the ones with the most products.
+        """
+        known, index = set(await self._names_below(MANUFACTURERS)), await self._search.fresh_index()
+        counts = ((code in known, -count, code) for code, count in index.brands.counts())
+        first = heapq.nsmallest(_BRANDS_LISTED, counts)
+        return json_response(encode([BrandBody(index.brand_name(code), -less, has) for has, less, code in first]))
+
+    @get("/v1/catalogue/manufacturer", {200: Manufacturer}, reads_token=False, problems=("not_found",))
+    async def read_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
+        """Read the manufacturer of a brand"""
+        found = manufacturer_in(await self._store.get(manufacturer_key(query.brand)))
+        if found is None:
+            raise Problem("not_found", "This brand has no manufacturer yet")
+        return json_response(encode(found))
+
+    @put("/v1/catalogue/manufacturer", {200: Manufacturer}, access=Access.STAFF)
+    async def put_manufacturer(self, call: Call, query: BrandQuery, body: ManufacturerInput) -> web.Response:
+        """Set the manufacturer of a brand
+
+        All products of the brand show it. A manufacturer outside the EU needs a responsible person inside it.
+        """
+        person = body.responsible_person
+        if body.country not in COUNTRIES:
+            raise field_problem("/country", "invalid_value", "Give the country's code from ISO 3166-1, such as DE")
+        if (person or body).country not in EU_COUNTRIES:
+            detail = "Name a responsible person in the EU, unless the manufacturer is there"
+            raise field_problem("/responsible_person/country", "needs_responsible_person", detail)
+        await self._change_manufacturer(call, query.brand, convert(to_builtins(body), StoredManufacturer))
+        return json_response(encode(body))
+
+    @delete("/v1/catalogue/manufacturer", {204: None}, access=Access.STAFF)
+    async def delete_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
+        """Remove the manufacturer of a brand"""
+        await self._change_manufacturer(call, query.brand, None)
+        return web.Response(status=204)
+
+    @get("/v1/catalogue/prior-prices", {200: UnconfirmedPrices}, access=Access.STAFF, problems=("search_not_ready",))
+    async def list_unconfirmed_prices(self, call: Call) -> web.Response:
+        """List the prior prices that need a confirmation
+
+        The list has the variants of the first 20 products.
+        """
+        revision = (await self._store.range(PRODUCTS_CHANGED)).revision
+        ids = (await self._search.fresh_index()).unconfirmed
+        found = await asyncio.gather(*map(self._catalogue.product, ids[:_PRICES_LISTED]))
+        prices = [
+            UnconfirmedPrice(product.id, item_of(product, one).name, product.currency, one.price, one.price_to_confirm)
+            for product in (stored.product for stored in found if stored)
+            for one in product.variants
+            if one.is_active and one.price_to_confirm
+        ]
+        return json_response(encode(UnconfirmedPrices(prices, len(ids), revision)))
+
+    @post("/v1/catalogue/prior-prices", {200: ConfirmedPrices}, access=Access.STAFF, problems=("search_not_ready",))
+    async def confirm_prices(self, call: Call, body: PriceConfirmationInput) -> web.Response:
+        """Confirm prior prices
+
+        You state that each was the lowest price of the 30 days before the reduction. A request confirms at most 50
+        products, and is safe to repeat.
+        """
+        ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed
+        start = bisect_right(ids, body.after)
+        batch, confirmed = ids[start : start + _CONFIRMED_AT_ONCE], 0
+        next_after = batch[-1] if len(ids) > start + len(batch) else None
+        for product_id in batch:
+            before = await self._catalogue.product(product_id)
+            if before is not None and before.revision <= body.revision and has_unconfirmed_price(before.product):
+                product = replace(with_confirmed_prices(before.product), changed_by=call.staff.user_id)
+                await self._catalogue.commit(product_write(replace(product, updated_ms=now_ms()), before), call.staff)
+                confirmed += 1
+        return json_response(encode(ConfirmedPrices(confirmed, next_after)))
+
+    @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False)
+    async def list_guarantee_notices(self, call: Call) -> web.Response:
+        """List the languages in which the shop has the notice of the legal guarantee"""
+        return json_response(encode(await self._names_below(GUARANTEE_NOTICES)))
+
+    @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP)}, reads_token=False)
+    async def read_guarantee_notice(self, call: Call, language: Language) -> web.Response:
+        """Read the notice of the legal guarantee"""
+        record = await self._store.get(GUARANTEE_NOTICES + language.encode())
+        if record is None:
+            raise Problem("not_found", "The shop has no notice in this language")
+        return web.Response(body=record.value, content_type=_WEBP)
+
+    @put(
+        "/v1/shop/guarantee-notices/{language}",
+        {204: None},
+        access=Access.ADMIN,
+        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
+        problems=("invalid_picture",),
+    )
+    async def put_guarantee_notice(self, call: Call, language: Language, body: bytes) -> web.Response:
+        """Set the notice of the legal guarantee in one language
+
+        The body is the official artwork of Regulation (EU) 2025/1960 in colour, as a JPEG, PNG or WebP file.
+        """
+        async with self._resizing:
+            image = await asyncio.to_thread(resize_upload, body)
+        return await self._change_notice(call, language, image.files["large"], image.hash)
+
+    @delete("/v1/shop/guarantee-notices/{language}", {204: None}, access=Access.ADMIN)
+    async def delete_guarantee_notice(self, call: Call, language: Language) -> web.Response:
+        """Remove the notice of the legal guarantee in one language"""
+        return await self._change_notice(call, language, b"", "")
+
+    async def _change_notice(self, call: Call, language: str, file: bytes, image_hash: str) -> web.Response:
+        key = GUARANTEE_NOTICES + language.encode()
+        change = Change(target=f"shop/guarantee-notices/{language}", after={"picture": image_hash})
+        write = kvstore.Put(key, file) if file else kvstore.Delete(key)
+        await self._audit.update(call.staff, key, lambda _: (change, [write]))
+        return web.Response(status=204)
+
+    async def _change_manufacturer(self, call: Call, brand: str, new: StoredManufacturer | None) -> None:
+        key = manufacturer_key(brand)
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            before, after = to_builtins(difference(manufacturer_in(old), new, Manufacturer.__struct_fields__))
+            change = Change(target="shop/manufacturers", before=before, after={"brand": brand, **after})
+            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
+
+        await self._audit.update(call.staff, key, plan)
+
+    async def _names_below(self, prefix: bytes) -> list[str]:
+        return [one.key.removeprefix(prefix).decode() async for one in self._store.scan(prefix=prefix, keys_only=True)]

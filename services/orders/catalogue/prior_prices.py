@@ -1,0 +1,83 @@
+"""Keeps the price history of variants, from which the prior price follows (Art. 6a of Directive 98/6/EC, § 11 PAngV).
+
+A `former_price` above the price announces a reduction. In the EU, the price that is crossed out is then the lowest one
+of the 30 days before the reduction, whatever `former_price` says:
+
+- 100, then 150 for a week, then 80: the prior price is 100.
+- 100, then 80, then 60 without a break in the sale: it stays 100, because the reduction is progressive.
+- 100, then 80, then 100 for a week, then 90: it is 80, so nothing is crossed out.
+
+A price counts only while the variant is for sale. If a part of the 30 days is unknown, as after an import, staff have
+to confirm the prior price. Every write of a product passes through `with_history`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from services.orders.records.products import PriceHistory, Product, Variant
+
+_DAY_MS: Final = 24 * 3600 * 1000
+PERIOD_MS: Final = 30 * _DAY_MS
+_ANNOUNCE_WITHIN_MS: Final = _DAY_MS  # the price and the former price may be saved in two steps
+PAST_PRICES_MAX: Final = 4  # of a variant, so that the histories of 250 variants take a tenth of a product's record
+
+
+def with_history(product: Product, before: Product | None, at_ms: int, *, is_imported: bool) -> Product:
+    """Return the product with the price histories that its variants have after this write."""
+    if before is None:  # a product that is imported, or reduced from the start, was sold elsewhere before
+        new = PriceHistory(at_ms)
+        histories = [None if is_imported or one.is_reduced else new for one in product.variants]
+    else:  # a new SKU may be a renamed one, so its past is unknown
+        held = {one.sku: one for one in before.variants if before.currency == product.currency}
+        histories = [
+            _next_history(before, held[one.sku], one, product.is_active and one.is_active, at_ms)
+            if one.sku in held
+            else None
+            for one in product.variants
+        ]
+    variants = (replace(one, history=history) for one, history in zip(product.variants, histories, strict=True))
+    return replace(product, variants=tuple(variants))
+
+
+def _history_of(product: Product, variant: Variant) -> PriceHistory:
+    """Return the variant's history. Without one, its price is known since the product last changed."""
+    return variant.history or PriceHistory(product.updated_ms, known_from_ms=product.updated_ms)
+
+
+def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool, at_ms: int) -> PriceHistory | None:
+    was_for_sale, history = before.is_active and old.is_active, _history_of(before, old)
+    is_announced_late = new.is_reduced and not old.is_reduced and at_ms - history.since_ms > _ANNOUNCE_WITHIN_MS
+    if new.price == old.price and is_for_sale == was_for_sale and not is_announced_late:
+        return (
+            replace(history, confirmed=0) if history.confirmed and new.former_price != old.former_price else old.history
+        )
+    past = [one for one in history.past if one[1] > at_ms - PERIOD_MS]
+    if was_for_sale:  # an earlier price that is not lower can never be the lowest again
+        past = [*(one for one in past if one[0] < old.price), (old.price, at_ms)]
+    if len(past) > PAST_PRICES_MAX:  # this can only make a prior price lower than it has to be
+        past[-2:] = [(past[-2][0], at_ms)]
+    history = replace(history, since_ms=at_ms, past=tuple(past))
+    is_running = was_for_sale and is_for_sale and bool(old.prior_price or old.price_to_confirm)
+    if is_running and new.is_reduced and new.price < old.price:
+        return history
+    is_complete = bool(past) and history.known_from_ms <= at_ms - PERIOD_MS
+    return replace(history, lowest=past[0][0] if past else None, is_complete=is_complete, confirmed=0)
+
+
+def has_unconfirmed_price(product: Product) -> bool:
+    """Return whether a variant that is for sale has a prior price to confirm."""
+    return product.is_active and any(one.is_active and one.price_to_confirm for one in product.variants)
+
+
+def with_confirmed_prices(product: Product) -> Product:
+    """Return the product after staff have confirmed the prior prices of its active variants."""
+    variants = (
+        replace(one, history=replace(_history_of(product, one), confirmed=one.price_to_confirm))
+        if one.is_active and one.price_to_confirm
+        else one
+        for one in product.variants
+    )
+    return replace(product, variants=tuple(variants))

@@ -1,0 +1,34 @@
+"""The notice of the legal guarantee (Regulation (EU) 2025/1960). The owner uploads its artwork."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from services.pages.rendering import View
+from services.pages.routing import Page
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
+
+NOTICES: Final = "/v1/shop/guarantee-notices"
+
+
+async def show_guarantee(visit: Visit) -> View:
+    """Show the notice in the reader's language, or else in English, or else in any that the shop has."""
+    if not visit.shop.is_in_eu:
+        raise Refusal("not_found", 404)
+    languages = await visit.orders.get(NOTICES, list[str])
+    language = min(languages, key=lambda one: (one != visit.reader.language, one != "en"), default="")
+    return View("shop/legal_guarantee.html", canonical="/legal-guarantee", language=language)
+
+
+async def read_notice(visit: Visit) -> web.Response:
+    reply = await visit.orders.send("GET", f"{NOTICES}/{visit.part('language')}")
+    return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": "public, max-age=300"})
+
+
+PAGES: Final = [
+    Page("/legal-guarantee", show_guarantee, shared=()),
+    Page("/legal-guarantee/{language:[a-z][a-z]}", read_notice, shared=(), is_file=True),
+]

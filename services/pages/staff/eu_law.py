@@ -1,0 +1,102 @@
+"""The back office's page for manufacturers, prior prices and the notice of the legal guarantee."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any, Final
+
+from services.contracts.catalogue.compliance import (
+    BrandBody,
+    Business,
+    ConfirmedPrices,
+    Manufacturer,
+    UnconfirmedPrices,
+)
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.shop.legal_guarantee import NOTICES
+from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.visit import Visit
+from services.pages.wording import N_
+
+_ADDRESS: Final = "/staff/eu-law"
+_MANUFACTURER: Final = "/v1/catalogue/manufacturer"
+_PRICES: Final = "/v1/catalogue/prior-prices"
+_CONFIRM_FOR_S: Final = 10.0  # a proxy may give up on a longer request. The page then offers the remaining products
+
+
+async def show_duties(visit: Visit) -> View:
+    if "brand" in visit.request.query:
+        brand = visit.parameter("brand")
+        manufacturer = await visit.orders.find(_MANUFACTURER, Manufacturer, brand=brand)
+        return View("staff/eu_law.html", brand=brand, manufacturer=manufacturer)
+    brands, prices, notices = await asyncio.gather(
+        visit.orders.get("/v1/catalogue/brands", list[BrandBody]),
+        visit.orders.get(_PRICES, UnconfirmedPrices),
+        visit.orders.get(NOTICES, list[str]),
+    )
+    return View("staff/eu_law.html", brand=None, brands=brands, prices=prices, notices=notices)
+
+
+def _contact(visit: Visit, prefix: str) -> dict[str, Any]:
+    return {name: visit.text(prefix + name) for name in Business.__struct_fields__}
+
+
+async def save_manufacturer(visit: Visit) -> str:
+    person = _contact(visit, "eu_")
+    body = _contact(visit, "") | {"responsible_person": person if any(person.values()) else None}
+    try:
+        await visit.orders.send("PUT", _MANUFACTURER, body, parameters={"brand": visit.parameter("brand")})
+    except Refusal as refusal:
+        for error in refusal.errors:
+            if error.pointer.startswith("/responsible_person/"):
+                raise wrong_field(f"eu_{error.pointer.rpartition('/')[2]}", error.code) from None
+        raise
+    visit.say(N_("Your changes are saved."))
+    return _ADDRESS
+
+
+async def remove_manufacturer(visit: Visit) -> str:
+    await visit.orders.send("DELETE", _MANUFACTURER, parameters={"brand": visit.parameter("brand")})
+    visit.say(N_("Your changes are saved."))
+    return _ADDRESS
+
+
+async def confirm_prices(visit: Visit) -> None:
+    """Confirm the prices of one product, or of as many as fit into `_CONFIRM_FOR_S`."""
+    body = {"revision": visit.number("revision"), "product_id": visit.number("product", 0) or None}
+    clock = asyncio.get_running_loop().time
+    ends_s, done, count = clock() + _CONFIRM_FOR_S, ConfirmedPrices(0, 0), 0
+    while done.next_after is not None and clock() < ends_s:
+        done = (await visit.orders.send("POST", _PRICES, body | {"after": done.next_after})).decoded(ConfirmedPrices)
+        count += done.products
+    visit.say(N_("Products confirmed: %(count)s. Any that remain are listed below."), count=visit.reader.number(count))
+
+
+def _notice_path(visit: Visit) -> str:
+    if not re.fullmatch("[a-z]{2}", visit.text("language")):
+        raise wrong_field("language", "invalid_value")
+    return f"{NOTICES}/{visit.text('language')}"
+
+
+async def upload_notice(visit: Visit) -> None:
+    if not visit.uploads:
+        raise Refusal("invalid_picture")
+    await visit.orders.send("PUT", _notice_path(visit), visit.uploads[0])
+    visit.say(N_("Your changes are saved."))
+
+
+async def remove_notice(visit: Visit) -> None:
+    await visit.orders.send("DELETE", _notice_path(visit))
+    visit.say(N_("Your changes are saved."))
+
+
+_ACTIONS: Final = {
+    "manufacturer": save_manufacturer,
+    "no-manufacturer": remove_manufacturer,
+    "confirm": confirm_prices,
+    "upload": upload_notice,
+    "no-notice": remove_notice,
+}
+PAGES: Final = [Page(_ADDRESS, show_duties, Who.STAFF, _ACTIONS)]

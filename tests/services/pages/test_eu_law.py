@@ -1,0 +1,102 @@
+"""The duties of a shop in the EU, from the back office and an import to the storefront."""
+
+from __future__ import annotations
+
+import json
+
+import aiohttp
+import pytest
+
+from demo.seed.prices import TABLES
+from services.admin.audit.run import audit
+from services.orders.api import compliance
+from services.orders.catalogue.import_export.export import export
+from services.shared.auth.tokens import Role
+from tests.services.orders.catalogue.import_export.files import imported, products, said
+from tests.services.orders.catalogue.test_images import RED, plain, saved
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+
+SHOPIFY = (
+    "Handle,Title,Vendor,Variant SKU,Variant Price,Variant Compare At Price,Unit Price Total Measure,"
+    "Unit Price Total Measure Unit\noil,Oil,A/B & Co,oil,6,9,750.00,ML\nsalt,Salt,a/b & co,salt,2,3,8,oz\n"
+    "rope,Rope,,rope,2,3,,\n"
+)
+SCRIPT = "<script>alert(1)</script>"
+
+
+async def admin_of(pages: Pages, tables: dict[str, object]) -> Visitor:
+    shop = pages.paid.shop
+    assert (await shop.orders.put("/v1/price-tables", json=tables, headers=(await shop.admin()).headers)).ok
+    return await (await pages.staff(Role.ADMIN)).open("/staff/setup")  # this page refreshes `visit.shop`
+
+
+async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages) -> None:
+    assert said(await imported(pages.store, SHOPIFY)) == {(3, "value_left_out")}
+    woocommerce = 'SKU,Name,Regular price,Meta: _unit,Meta: _unit_product\nmat,Mat,5,m²,"2,5"\nnut,Nut,5,g,"1,000"\n'
+    assert said(await imported(pages.store, woocommerce)) == {(3, "value_left_out")}
+    guest = await (await pages.guest(**{"Accept-Language": "de"})).put_into_cart("oil")
+    for address in ("/cart", "/checkout", "/?q=oil", "/products/oil"):
+        assert (await guest.open(address)).text(".unit-price").split() == ["750", "ml", "(8,00", "€/l)"]
+    offer = json.loads(guest.page.select("[type='application/ld+json']")[0].string)["offers"]
+    assert offer["priceSpecification"]["referenceQuantity"]["value"] == "0.75"
+    staff = await (await pages.staff()).open("/staff/variant?sku=oil")
+    for wrong in ("1,000 g", "0 g", "3 cups"):
+        assert (await staff.submit("save", {"net_quantity": wrong}, 422)).page.select(
+            "#save-net_quantity[aria-invalid]"
+        )
+    await staff.submit("save", {"net_quantity": "1,5L", "safety_information": f"Hot\n{SCRIPT}"})
+    assert SCRIPT in (await staff.open("/products/oil")).text("#product-safety")
+    body = {"name": "Oil", "price": 700, "currency": "EUR"}  # from a program that does not know the new field
+    assert (await pages.paid.shop.orders.put("/v1/products/oil", json=body, headers=pages.paid.staff.headers)).ok
+    file = b"".join([part async for part in export(pages.store, str)])
+    assert b"1.5,l,1,l" in file
+    assert b"2.5,m2,1,m2" in file
+    before = await products(pages.store)
+    await imported(pages.store, file)
+    assert await products(pages.store) == before
+
+
+async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compliance, "_CONFIRMED_AT_ONCE", 1)
+    await imported(pages.store, SHOPIFY)
+    admin, guest = await admin_of(pages, {**TABLES, "home": "CH", "export_countries": []}), await pages.guest()
+    assert "fapiao" in admin.text("#limits")
+    assert (await guest.open("/products/oil")).text("s") == "€9.00"
+    admin = await admin_of(pages, TABLES)
+    assert [one.text for one in admin.page.select("#step-eu .badge")] == ["To do"] * 3
+    assert not (await guest.open("/products/oil")).page.select("s") + (await guest.open("/?q=oil")).page.select("s")
+
+    await admin.open("/staff/eu-law")
+    await imported(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")  # the owner has not seen this one
+    assert "confirmed: 2" in (await admin.submit("confirm")).text("#notice")
+    assert [one.text for one in admin.page.select("#prior-prices s")] == ["€30.00"]
+    await admin.submit("confirm")
+    await imported(pages.store, "Variant SKU,Variant Price,Variant Compare At Price\noil,5,20\n")
+    assert (await guest.open("/products/oil")).text("s") == "€9.00"
+
+    form = aiohttp.FormData(admin.fields("upload", {"language": "de", "file": None}))
+    form.add_field("file", saved(plain(RED)), filename="notice.png")
+    await admin.request("POST", admin.url, data=form)
+    maker = {"name": SCRIPT, "address": "1 Road, Ningbo", "country": "CN", "electronic_address": "a@b.example"}
+    person = {f"eu_{name}": value for name, value in maker.items()} | {"eu_country": "DE"}
+    for link in admin.page.select("#manufacturers a"):
+        await (await admin.open(f"/staff/eu-law{link['href']}")).submit("manufacturer", maker, 422)
+        assert admin.page.select("#manufacturer-eu_country[aria-invalid]")
+        await admin.submit("manufacturer", maker | person)
+    assert (await guest.open("/products/salt")).text("#product-safety").count(SCRIPT) == 2
+    assert guest.page.select("a[href='/legal-guarantee']")
+    source = (await guest.open("/legal-guarantee")).page.select("#guarantee-notice")[0]["src"]
+    async with guest.session.get(f"{guest.url.origin()}{source}") as image:
+        assert (await image.read())[8:12] == b"WEBP"
+    assert [one.text for one in (await admin.open("/staff/setup")).page.select("#step-eu .badge")] == ["Done"] * 3
+    assert (await audit(pages.store)).is_clean
+
+
+async def test_a_shop_without_vat_does_not_claim_to_include_it(pages: Pages) -> None:
+    planned = [{"countries": ["DE"], "tax_class": "standard", "rate": 0}]
+    planned.append({**planned[0], "rate": 19_000, "starts_at": "2999-01-01T00:00:00Z"})
+    await admin_of(pages, {"home": "DE", "tax_rates": planned, "shipping_rates": TABLES["shipping_rates"][:1]})
+    guest = await (await pages.guest(**{"Accept-Language": "de"})).put_into_cart("cup")
+    for address in ("/", "/products/cup", "/cart", "/checkout"):
+        assert "MwSt" not in (await guest.open(address)).text()
