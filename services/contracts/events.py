@@ -118,7 +118,10 @@ _LINES: Final = ("lines", list[LineItem])
 _MONEY: Final = (("amount", int), ("currency", str))
 _FIGURES: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
 _CAUSES: Final = (("order_id", int, UNSET), ("adjustment_id", int, UNSET))
-_REMARKS: Final = ("address_changed", "email_confirmed", "invoice_reissued", "needs_attention", "attended")
+_REMARKS: Final = (
+    "address_changed", "email_confirmed", "invoice_reissued", "needs_attention", "attended", "withdrawal_received",
+    "withdrawal_decided",
+)  # fmt: skip
 
 
 def _types_of(machine: StateMachine[Any, Any], *more: str) -> list[str]:

@@ -19,6 +19,7 @@ from services.contracts.states import (
     ReturnState,
     ShipmentState,
 )
+from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.api.paging import Page
 from services.shared.store.ids import ID_MAX, Timestamp
 
@@ -488,6 +489,21 @@ class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
     updated_at: Timestamp
 
 
+class WithdrawalBody(Struct, frozen=True):
+    """A withdrawal from the contract. If it has neither `lines` nor `items`, it is for the whole order. `email` and
+    `items` were typed by a sender without the order's token. `note` says why staff have closed it."""
+
+    number: int
+    state: WithdrawalState
+    source: WithdrawalSource
+    name: str
+    email: str | None
+    items: str | None
+    lines: tuple[LineItem, ...]
+    note: str | None
+    received_at: Timestamp
+
+
 class OrderAction(StrEnum):
     """A command that changes an order, or one of its parts."""
 
@@ -547,6 +563,7 @@ class HoldReason(StrEnum):
     CUSTOMER_BLOCKED = "customer_blocked"
     HELD_BY_STAFF = "held_by_staff"
     CHANGED_AFTER_RELEASE = "changed_after_release"
+    WITHDRAWN = "withdrawn_by_customer"
 
 
 class ShippingHold(StrEnum):
@@ -613,7 +630,7 @@ class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
     moment. Send `version` as `If-Match` with a command. Then the command is refused if somebody has changed the order
     since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and this is their own order, so
-    somebody else has to decide on its money."""
+    somebody else has to decide on its money. `withdrawable` are the units that a withdrawal can name."""
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -630,6 +647,8 @@ class OverviewBody(Struct, frozen=True):
     version: str
     is_sold_out: bool
     needs_colleague: bool
+    withdrawals: list[WithdrawalBody]
+    withdrawable: tuple[LineItem, ...]
 
 
 class ProofBody(Struct, frozen=True):

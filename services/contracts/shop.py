@@ -172,6 +172,7 @@ class Alarm(StrEnum):
     STOCK_SHORT = "stock_short"
     API_KEY_CREATED = "api_key_created"
     OWNER_EMAIL_REMOVED = "owner_email_removed"
+    UNMATCHED_WITHDRAWAL = "unmatched_withdrawal"
 
 
 class AlarmBody(Struct, frozen=True):

@@ -34,6 +34,7 @@ from services.orders.api.restore import RestoreEndpoints
 from services.orders.api.settings import ShopApi
 from services.orders.api.staff import DeskEndpoints, NoteEndpoints
 from services.orders.api.stock import StockApi
+from services.orders.api.withdrawals import WithdrawalEndpoints
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.limits import Limits
@@ -168,6 +169,7 @@ def create_app(
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
+    api.add(WithdrawalEndpoints(store, orders, known), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
     shop = ShopApi(store, known, methods, survey, settings.mailer, settings.templates, compliance.duties)
     api.add(shop, tag="The shop")

@@ -10,6 +10,7 @@ import kvstore
 from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
 from services.orders.fulfilment.blocked_customers import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
+from services.orders.fulfilment.withdrawals import match_withdrawal
 from services.orders.invoices.issuing import (
     DOCUMENT_FAILED,
     FAILED_JOB,
@@ -32,6 +33,7 @@ from services.orders.payments.payment_jobs import (
 from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.providers.provider import Provider
 from services.orders.records.invoices import ISSUE_JOB
+from services.orders.records.withdrawals import MATCH_JOB
 from services.orders.rules.draft import FORGET_ORDER
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.work.worker import Handler, Worker
@@ -71,6 +73,7 @@ class OrderJobs:
             **payments.handlers,
             HOLD_BLOCKED_JOB: partial(hold_orders_of_blocked, store, orders),
             OLD_PARCELS_JOB: partial(deliver_old_parcels, orders),
+            MATCH_JOB: partial(match_withdrawal, store, orders),
             ISSUE_JOB: partial(issue_documents, store),
             FAILED_JOB: partial(issue_failed, store, orders),
             FORGET_BUYER: partial(forget_buyer, store),

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.shop import FRESH_S, KnownShop
-from services.pages import invoices
+from services.pages import invoices, withdrawals
 from services.pages.extension import OpenExtension
 from services.pages.proxy_files import copying_to
 from services.pages.rendering import check_templates
@@ -96,6 +96,7 @@ _PARTS = (
     imports,
     prices,
     invoices,
+    withdrawals,
     customers,
     api_keys,
     audit,

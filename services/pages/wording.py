@@ -81,6 +81,8 @@ ORDER_EVENTS: Final = {
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
     "order.email_confirmed": N_("The email is confirmed"),
+    "order.withdrawal_received": N_("Withdrawal received"),
+    "order.withdrawal_decided": N_("Withdrawal processed"),
     "order.attended": N_("Staff have handled the order"),
 }
 # These events would tell a customer nothing.
@@ -133,6 +135,8 @@ ATTENTION: Final = {
     "changed_after_release": N_(
         "The address or the payment has changed since the order was released. Check it again before you ship."
     ),
+    "withdrawal": N_("A withdrawal needs a decision. Check its sender and the withdrawal period."),
+    "withdrawn_by_customer": N_("The customer has withdrawn. Confirm or close the withdrawal before you ship."),
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
     "dispute_won": N_("You have won the dispute, and have the money again. Paused refunds are paid out now."),
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, so that a credit note corrects their tax."),
@@ -181,6 +185,10 @@ ALERTS: Final = {
         "The address for emails to the owner was removed, because the person who saved it may no longer be an admin."
         " Check it under “Setup”."
     ),
+    "unmatched_withdrawal": N_(
+        "A withdrawal could not be added to an order. Open “Withdrawals” in the back office, because a refund may be"
+        " due within 14 days."
+    ),
     "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
 }
 JOB_KINDS: Final = {
@@ -190,6 +198,7 @@ JOB_KINDS: Final = {
     "trim-unreserved": N_("End an unpaid order"),
     "failed-documents": N_("Issue an invoice or a credit note that has failed"),
     "hold-blocked": N_("Put the orders of a blocked customer on hold"),
+    "match-withdrawal": N_("Add a withdrawal to its order"),
     "old-parcels": N_("Mark old parcels as delivered"),
     "forget-guest": N_("Remove an erased customer from the orders"),
     "forget-customer": N_("Remove an erased customer from the orders"),
@@ -372,6 +381,7 @@ REFUSALS: Final = {
     "no_delivery_address": N_("The order has no delivery address. Add one first."),
     "too_many_api_keys": N_("There are too many keys. Revoke one first."),
     "no_scope": N_("Choose at least one thing that the program may do."),
+    "too_many_withdrawals": N_("Please withdraw from the entire order, or send us your withdrawal by email."),
     "too_many_notes": N_("The order cannot have more notes."),
     "amount_not_due": N_(
         "Another amount is due. If more has come, send the difference back. If less has come, wait for the rest."

@@ -124,6 +124,7 @@ PROBLEMS: dict[str, Kind] = {
     "refund_outstanding": Kind(409, "The shop still owes an earlier refund of this order"),
     "too_many_pages": Kind(409, "The shop has too many pages"),
     "too_many_refunds": Kind(409, "The order has too many refunds"),
+    "too_many_withdrawals": Kind(409, "The order has too many partial withdrawals"),
     "too_many_notes": Kind(409, "The order has too many notes"),
     "customer_erased": Kind(409, "The account of the order's customer is erased"),
     "amount_too_large": Kind(422, "The amount is too large"),

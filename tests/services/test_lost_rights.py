@@ -193,6 +193,8 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
         "read_ship_to",
         "read_contact",
         "read_order_page",  # it has a contact only for the order's own customer
+        "read_order_overview",  # if the order has withdrawals
+        "list_unmatched_withdrawals",
         "read_proof",
         "read_document",
         "read_document_xml",

@@ -14,6 +14,7 @@ from services.admin.audit.view import View
 from services.orders.records.invoices import BUYERS, Buyer
 from services.orders.records.orders import ADDRESSES, NOTES, Note, ShipTo
 from services.orders.records.settings import OWNER_KEY, StoredOwner
+from services.orders.records.withdrawals import DECLARATIONS, Declaration
 from services.orders.staff.index import BLOCKS, Block
 from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
@@ -49,6 +50,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     ADDRESSES: ShipTo,
     BUYERS: Buyer,
     NOTES: Note,
+    DECLARATIONS: Declaration,
     BLOCKS: Block,
     OWNER_KEY: StoredOwner,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),

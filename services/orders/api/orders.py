@@ -305,6 +305,8 @@ class OrderEndpoints:
     async def _overview(self, call: Call, found: FullOrder) -> OverviewBody:
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
         order, is_staff = found.order, call.caller.is_staff
+        if order.withdrawals and order.user_id != call.caller.user_id:  # they have a name and an email
+            await self._audit.record_view(call.staff, order.user_id)
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # a typical sale saves a read
         return overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)

@@ -19,6 +19,7 @@ from services.contracts.email_addresses import inbox_of
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_in
 from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
+from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import OrderEmail
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -30,9 +31,11 @@ _DAY_MS: Final = 24 * HOUR_MS
 _BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
 
-def is_counted(order: Order, kind: OrderEmail) -> bool:
+def is_counted(found: FullOrder, kind: OrderEmail) -> bool:
     """Return whether an attacker could have triggered this email at no cost."""
-    return kind in _BY_STRANGERS and not order.captured
+    if kind is OrderEmail.WITHDRAWAL:  # a withdrawal voids an authorised payment before its email is sent
+        return not found.was_authorised
+    return kind in _BY_STRANGERS and not found.order.captured
 
 
 class EmailBudget:

@@ -23,7 +23,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
-from services.orders.rules.notifications import CANCELLED, news_for_shop
+from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, news_for_shop
 from services.orders.rules.refund_rules import REFUND_BY_HAND, REFUND_FAILED
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -41,6 +41,7 @@ _ATTENTION: Final = "attention"
 _HELD: Final = "held"
 _KINDS: Final[dict[str, OwnerMailKind]] = {
     **dict.fromkeys((HoldReason.CHARGED_BACK, _HELD, _ATTENTION, Step.SEND_REFUND), OwnerMailKind.ATTENTION),
+    WITHDRAWAL: OwnerMailKind.RETURNS,
     Step.DECIDE_RETURN: OwnerMailKind.RETURNS,
     CANCELLED: OwnerMailKind.CANCELLATIONS,
     **dict.fromkeys((Step.SHIP, Step.CAPTURE, Step.TRANSFER, Step.GIVE_ADDRESS), OwnerMailKind.ORDERS),

@@ -145,12 +145,12 @@ class OrderEmails:
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
         found = found or full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
-        has_ended = "waited" in job.arguments and is_counted(order, kind) and not order.is_unpaid
+        has_ended = "waited" in job.arguments and is_counted(found, kind) and not order.is_unpaid
         if has_ended or is_outdated(found, notice):
             return []
         # Only the first attempt counts. Otherwise a mail server that is down would use the budget up. And a message of
         # staff to a verified address is not the work of a stranger.
-        is_free = job.attempt or ("message" in job.arguments and order.is_proved) or not is_counted(order, kind)
+        is_free = job.attempt or ("message" in job.arguments and order.is_proved) or not is_counted(found, kind)
         if not (is_free or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
             later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
@@ -165,6 +165,9 @@ class OrderEmails:
         if values.get("message"):
             message = await open_text(self._store, values["message"])
             values["message"] = "" if message in OUR_REASONS else message
+        if kind is OrderEmail.WITHDRAWAL:
+            values |= {name: await open_text(self._store, values[name]) for name in ("name", "email", "items")}
+            values["email"] = values["email"] or contact.email
         files = papers.attachments if kind in CONFIRMATIONS else ()
         await self._deliver(job.subject, kind, contact.email, language, values, files)
         return []

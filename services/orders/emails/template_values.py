@@ -1,4 +1,4 @@
-"""The values that the templates of order emails get. A customer has typed none of them, except the address."""
+"""The values that the templates of order emails get. A customer has typed only the address and a withdrawal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
 from services.contracts.prices import PriceMode, rate_text
 from services.contracts.states import ReturnState, ShipmentState
+from services.contracts.withdrawals import WithdrawalState
 from services.orders.emails.seller import Papers
+from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import Notice, OrderEmail
 from services.shared.time_zone import shop_zone
@@ -88,6 +90,10 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     },
     OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
     OrderEmail.REFUND_WITHDRAWN: {**_OF_ORDER, "amount": "€5.00", "message": _MESSAGE},
+    OrderEmail.WITHDRAWAL: {
+        **_OF_ORDER, "goods": _GOODS, "name": "Ada Lovelace", "email": "ada@example.com", "items": "", "message": "",
+        "received_at": _PAY_BY, "is_partial": True, "is_unconfirmed": True,
+    },
     TEST_EMAIL: {},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
@@ -102,7 +108,7 @@ def values_of(
     found: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, papers: Papers, message: str
 ) -> dict[str, Any]:
     """Return the values of an email, as `EXAMPLES` has them. `link` leads to the order. `message` is that of its job.
-    The value `message` is still encrypted."""
+    The value `message` and the texts of a withdrawal are still encrypted."""
     order, frozen, (kind, number, _) = found.order, found.order.quote, notice
 
     def money(amount: int) -> str:
@@ -110,6 +116,10 @@ def values_of(
 
     def percent(rate: int) -> str:
         return rate_text(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
+
+    def moment(at_ms: int) -> str:
+        zone = shop_zone(papers.invoicing.time_zone if papers.invoicing else "UTC")
+        return _deadline(datetime.fromtimestamp(at_ms // 1000, zone), _locale(language))
 
     def goods(items: Iterable[LineItem]) -> list[dict[str, Any]]:
         names = {line.sku: line.name for line in order.lines}
@@ -139,8 +149,7 @@ def values_of(
         seller = papers.invoicing.seller if papers.invoicing else None
         values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
     if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
-        zone = shop_zone(papers.invoicing.time_zone if papers.invoicing else "UTC")
-        values["pay_by"] = _deadline(datetime.fromtimestamp(order.expires_ms // 1000, zone), _locale(language))
+        values["pay_by"] = moment(order.expires_ms)
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
         page, _, token = link.partition("?")
@@ -176,6 +185,13 @@ def values_of(
             is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
             values["goods"] = goods(one.received if is_received else one.to_come)
             values |= {"state": one.state.value, "message": one.note}
+        case OrderEmail.WITHDRAWAL:
+            sent = order.withdrawals[number - 1]
+            is_trusted = order.is_proved or found.was_authorised  # as for the address in a confirmation
+            values |= {name: getattr(sent, name) if is_trusted else "" for name in ("name", "email", "items")}
+            values |= {"goods": goods(withdrawal_body(sent, order).lines), "received_at": moment(sent.received_ms)}
+            values |= {"is_partial": bool(sent.items), "is_unconfirmed": sent.state is WithdrawalState.UNCONFIRMED}
+            values["message"] = sent.note if notice.detail else ""
         case OrderEmail.REFUND_WITHDRAWN:
             values |= {"amount": money(found.grants[number].amount), "message": found.grants[number].note}
         case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:

@@ -52,6 +52,7 @@ from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from services.shared.store.sealing import DataKey
 from services.shared.telemetry import tracing
 
 # An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
@@ -192,16 +193,17 @@ class OrderStore:
         decide: Callable[[Draft], object],
         write: Write | None = None,
         known: FullOrder | None = None,
+        shop_key: DataKey | None = None,
     ) -> bool:
         """Change an order without a command. `decide` changes the draft. `write` commits the transaction, and may add
-        to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Return False if
-        there is no such order. Raises `Again` if others kept changing it (contention)."""
+        to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Free texts
+        need `shop_key`. Return False if there is no such order. Raises `Again` if others kept changing it."""
         for _ in range(ATTEMPTS_MAX):
             found, known = known or await self.read(order_id), None
             if found is None:
                 return False
             tracing.join(found.order.trace)
-            draft = Draft(found, now_ms())
+            draft = Draft(found, now_ms(), shop_key=shop_key)
             decide(draft)
             if await commit(write or self._write, found, draft):
                 return True

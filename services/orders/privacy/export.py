@@ -29,6 +29,7 @@ from services.contracts.orders import (
     RefundBody,
     ReturnBody,
     ShipmentBody,
+    WithdrawalBody,
     is_guest,
 )
 from services.orders.checkout.carts import cart_key, carts_of, decode_cart
@@ -46,7 +47,7 @@ from services.orders.records.orders import (
     notes_of,
     user_orders_of,
 )
-from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body
+from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body, withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.shared.api.endpoints import Access, Call, get
 from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
@@ -93,6 +94,7 @@ class OrderExport(Struct, frozen=True):
     notes: list[NoteExport]
     documents: list[DocumentBody]
     events: list[EventBody]
+    withdrawals: list[WithdrawalBody]
 
 
 class CartExport(Struct, frozen=True):
@@ -197,6 +199,7 @@ class ExportEndpoints:
                 if one.summary.kind.is_for_customer
             ],
             [event_of(one) for one in events],
+            [withdrawal_body(one, order) for one in order.withdrawals],
         )
 
     async def _values(self, prefix: bytes) -> list[bytes]:

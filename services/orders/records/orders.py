@@ -19,6 +19,7 @@
 | `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `budget/…`, `unpaid/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
+| `withdrawal/{id}` | `Declaration`: see `withdrawals.py` |
 | `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `jobs.py` |
@@ -69,6 +70,7 @@ from services.contracts.states import (
     ShipmentState,
     StateMachine,
 )
+from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
@@ -153,6 +155,21 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     def held(self) -> int:
         """The number of open units that have stock. It is reserved or allocated, as the order's `stock` says."""
         return self.open - self.unheld
+
+
+class Withdrawal(Struct, frozen=True, omit_defaults=True):
+    """A withdrawal from the contract. `WithdrawalBody` describes the fields, and the texts are encrypted (`texts.py`).
+    `quantities` has a number for each line of the order, which is far smaller than their SKUs, or is empty."""
+
+    number: int
+    state: WithdrawalState
+    source: WithdrawalSource
+    received_ms: int
+    name: str
+    email: str = ""
+    items: str = ""
+    quantities: tuple[int, ...] = ()
+    note: str = ""
 
 
 class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -245,6 +262,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     metadata: dict[str, str] = {}
     grants: int = 0
     outstanding: int = 0
+    withdrawals: tuple[Withdrawal, ...] = ()
 
     @property
     def version(self) -> str:

@@ -32,10 +32,11 @@ from services.contracts.states import OrderState
 from services.orders.providers.provider import Ability, Method
 from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, staff_rights
-from services.orders.rules.bodies import order_of, payment_body, visible
+from services.orders.rules.bodies import order_of, payment_body, visible, withdrawal_body
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.next_steps import turns_of
 from services.orders.rules.refund_parts import Granted
+from services.orders.rules.withdrawal_rules import withdrawable
 from services.shared.problems import Problem
 from services.shared.store.records import body_of
 
@@ -76,6 +77,8 @@ def overview_of(
         version=found.order.version,
         is_sold_out=found.is_sold_out,
         needs_colleague=needs_colleague,
+        withdrawals=[withdrawal_body(one, found.order) for one in found.order.withdrawals],
+        withdrawable=withdrawable(found.order),
     )
 
 

@@ -15,6 +15,7 @@ from services.contracts.orders import (
     EventDetails,
     FulfilmentStatus,
     GrantBody,
+    LineItem,
     OrderBody,
     OrderLineBody,
     PaymentBody,
@@ -22,6 +23,7 @@ from services.contracts.orders import (
     RefundBody,
     ReturnBody,
     ShipmentBody,
+    WithdrawalBody,
 )
 from services.contracts.states import OrderState
 from services.orders.records.orders import (
@@ -35,6 +37,7 @@ from services.orders.records.orders import (
     Return,
     Shipment,
     ShipTo,
+    Withdrawal,
 )
 from services.shared.store.ids import timestamp
 from services.shared.store.records import body_of, encode
@@ -182,6 +185,11 @@ def payment_body(payment: Payment) -> PaymentBody:
     if payment.failure == DeclineCode.STOLEN_CARD:
         payment = replace(payment, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
     return body_of(PaymentBody, payment)
+
+
+def withdrawal_body(one: Withdrawal, order: Order) -> WithdrawalBody:
+    lines = (LineItem(line.sku, count) for line, count in zip(order.lines, one.quantities, strict=False) if count)
+    return body_of(WithdrawalBody, one, lines=tuple(lines))
 
 
 def contact_body(order_id: int, found: ShipTo) -> ContactBody:

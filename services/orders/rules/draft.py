@@ -36,7 +36,7 @@ Every draft does this:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import cached_property
 from typing import Any, Final
@@ -135,6 +135,11 @@ class FullOrder(Struct, frozen=True):
     grants: dict[int, Grant] = {}
     is_sold_out: bool = False
     coupon_max: int | None = None
+
+    @property
+    def was_authorised(self) -> bool:
+        """Whether a payment has ever been authorised or captured."""
+        return any(one.authorised or one.captured for one in self.payments.values())
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
@@ -258,6 +263,18 @@ class Draft:
         if texts and not self.order.text_key:
             self.order = replace(self.order, text_key=new_text_key(shop_key))
         return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
+
+    def seal(self, text: str) -> str:
+        """Return a free text as it is stored, for a field that `set` and `put` do not encrypt themselves."""
+        return text if self._shop_key is None else self._sealed({"note": text}, self._shop_key).get("note", "")
+
+    def allows(self, rule: Callable[[Draft], object]) -> bool:
+        """Return whether a rule accepts the order as it was read. This draft stays unchanged."""
+        try:
+            rule(Draft(self._before, self.now_ms))
+        except Problem:
+            return False
+        return True
 
     def is_same_text(self, stored: str, text: str) -> bool:
         """Return whether a free text of this order, as it is stored, is `text`."""

@@ -24,7 +24,9 @@ from services.orders.records.public_events import DueEmail
 from services.orders.rules.next_steps import WithParts, turns_of
 from services.shared.telemetry import tracing
 
-CANCELLED: Final = "cancelled"  # a notice for the shop. The others are steps and attention codes
+# Notices for the shop. The others are steps and attention codes.
+CANCELLED: Final = "cancelled"
+WITHDRAWAL: Final = "withdrawal"
 _GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 _CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
@@ -47,6 +49,7 @@ class OrderEmail(StrEnum):
     REFUNDED = "order-refunded"
     REFUND_FAILED = "order-refund-failed"
     REFUND_WITHDRAWN = "order-refund-withdrawn"
+    WITHDRAWAL = "order-withdrawal"
 
 
 # These are the customer's receipts. They ask for nothing, so they are sent however late.
@@ -93,6 +96,10 @@ def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEm
 
 def _of_customer(found: WithParts) -> Iterator[Notice]:
     order = found.order
+    for withdrawal in order.withdrawals:
+        yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number)
+        if withdrawal.note:
+            yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number, "closed")
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
         yield from _of_unverified(found)
         return
@@ -162,6 +169,8 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
             yield turn.step, turn.number
     if order.state in _CANCELLED and _is_past_checkout(found):
         yield CANCELLED, 0
+    for withdrawal in order.withdrawals:
+        yield WITHDRAWAL, withdrawal.number
     for code in order.attention_codes:
         # Each dispute has its own deadline. So a further one is news, also while the hold of the first is there.
         yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0

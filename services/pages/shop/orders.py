@@ -6,6 +6,7 @@ from typing import Final
 
 from services.contracts.invoices import Invoicing
 from services.contracts.states import OrderState
+from services.pages import withdrawals
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -60,6 +61,7 @@ _ORDER_ACTIONS: Final = {
     "cancel": cancel_order,
     "address": change_address,
     "return": request_return,
+    **withdrawals.ORDER_ACTIONS,
 }
 PAGES: Final = [
     Page(f"/orders/{ID}", show_order, Who.BUYER, _ORDER_ACTIONS, order_changes, stage=Stage.CONFIRMATION),

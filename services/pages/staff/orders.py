@@ -12,6 +12,7 @@ from services.contracts import credit
 from services.contracts.orders import NoteBody, OrderBody, OrderListBody, PaymentMethodBody, Payout, ProofBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
+from services.pages import withdrawals
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -333,6 +334,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "attend": attend,
     "note": add_note,
     **JOB_ACTIONS,
+    **withdrawals.ORDER_ACTIONS,
 }
 PAGES: Final = [
     Page("/staff/orders", show_orders, Who.STAFF, {"cancel-unpaid": cancel_unpaid}),

@@ -286,6 +286,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",
         "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
     ),
+    "false-withdrawal": (
+        "services/orders/fulfilment/test_withdrawals.py::test_strangers_use_up_nothing_of_the_customer",
+        "services/orders/fulfilment/test_withdrawals.py::test_without_the_link_it_is_only_recorded",
+        "services/orders/fulfilment/test_withdrawals.py::test_spam_and_floods_are_limited",
+    ),
     "distributed-abuse": (
         "services/orders/payments/test_declines.py::test_declines_from_many_addresses_raise_an_alert",
         "services/users/test_mails.py::test_many_emails_to_different_mailboxes_raise_an_alert",

@@ -233,7 +233,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         person.page.goto("about:blank")  # ends their streams
     of_guest = {
         "shop": "/", "list": "/products", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in",
-        "register": "/register", "recovery": "/recovery", "terms": "/terms",
+        "register": "/register", "recovery": "/recovery", "terms": "/terms", "withdraw": "/withdraw",
+        "shipping": "/shipping-and-payment", "guarantee": "/legal-guarantee",
         "not-found": "/nothing", "bank": addresses["bank"],
     }  # fmt: skip
     of_customer = {
@@ -249,7 +250,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
-        "staff-packing": "/staff/packing", "staff-restore": "/staff/restore",
+        "staff-packing": "/staff/packing", "staff-restore": "/staff/restore", "staff-withdrawals": "/staff/withdrawals",
         "staff-slips": f"/staff/packing/slips?order={returning}",
         "demo": "/demo", "mails": "/demo/emails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it

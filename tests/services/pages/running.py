@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import re
 import signal
+import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from honcho.environ import parse_procfile
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from demo.sandbox import PROVIDERS
 from services.shared.private_files import access_key
 from tests.support.browser import QUIET, WIDE, chromium
 from tests.support.patience import PATIENCE_S
@@ -32,6 +35,7 @@ class Running:
     console_url: str
     admin_key: str
     browser: Browser
+    audit: Callable[[], subprocess.CompletedProcess[str]]
 
     def window(self, **options: Any) -> Page:
         """Open a window with its own cookies, unless `storage_state` gives those of another one."""
@@ -59,9 +63,20 @@ def running(path: Path) -> Iterator[Running]:
             sync_playwright() as playwright,
             playwright.chromium.launch(executable_path=chromium(), args=QUIET) as one,
         ):
-            yield Running(found[3], found[1], found[2], console[1], (path / "data/access/admin").read_text(), one)
+            admin_key = (path / "data/access/admin").read_text()
+            yield Running(found[3], found[1], found[2], console[1], admin_key, one, partial(_audit, path))
     finally:
         process.stop(signal.SIGINT)
+
+
+def _audit(path: Path) -> subprocess.CompletedProcess[str]:
+    """Run the auditor over the running shop and the books of its provider."""
+    procfile = (path / "Procfile").read_text()
+    nodes, provider = re.findall(r"'kvstore://(\S+)\?", procfile)[0], re.findall(r"SANDBOX_PSP_URL=(\S+)", procfile)[0]
+    endpoints = f"kvstore://{nodes}?secret_file={path}/data/access/admin"
+    command = python("services", "audit", "--endpoints", endpoints, "--provider", PROVIDERS[0])
+    environment = {**os.environ, "SANDBOX_PSP_URL": provider}
+    return subprocess.run(command, cwd=path, env=environment, capture_output=True, text=True, check=False)
 
 
 def _procfile(path: Path) -> str:

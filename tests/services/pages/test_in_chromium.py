@@ -128,6 +128,68 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
+@pytest.mark.parametrize("has_script", [True, False], ids=["script", "no-script"])
+def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has_script: bool) -> None:
+    """The controls are found by their names and ids, except for the labels that the law prescribes."""
+    page = shop.window(java_script_enabled=has_script, viewport=NARROW, locale="de-DE")
+    guest, staff = Person(page, has_script=has_script), Person(shop.window())
+    email = f"grete-{has_script}@example.com".lower()
+
+    def submit(form: str) -> None:
+        with page.expect_navigation():
+            page.locator(f"{form} button.primary").click()
+
+    def sees(selector: str, words: str) -> None:
+        block_until(lambda: page.goto(order_url) and words in " ".join(page.locator(selector).inner_text().split()))
+
+    page.goto("/")
+    page.locator("[name=q]").first.fill("demo-cup")  # TODO(issue 62): search with a typo
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    with page.expect_navigation():
+        page.locator(".products a").first.click()
+    page.locator("#add [name=quantity]").fill("3")
+    submit("#add")
+    page.goto("/checkout")
+    address = {"email": email, "name": "Grete Weiß", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin"}
+    for name, value in address.items():
+        page.locator(f"main [name={name}]").fill(value)
+    total = "42,40 €"  # TODO(issue 62): choose express shipping, and add its price
+    submit("#order")
+    order_url = page.url.partition("?")[0]
+    sees("#sums", f"Bezahlt {total}")
+
+    journeys.sign_in(staff, shop)
+    journeys.open_order(staff, guest)
+    staff.unfold("Ship").locator("[type=number]").fill("1")
+    staff.press("Ship the parcel")
+    staff.press("Mark as delivered")
+
+    number = page.get_by_role("heading", level=1).inner_text().split()[-1]
+    page.context.clear_cookies()  # the guest has lost the link
+    page.goto("/")
+    page.get_by_role("contentinfo").get_by_role("link", name="Vertrag widerrufen", exact=True).click()
+    for name, value in {"name": "Grete Weiß", "order": number, "email": email}.items():
+        page.locator(f"main [name={name}]").fill(value)
+    submit("#withdrawal")
+    guest.press("Widerruf bestätigen")
+    expect(page.locator("#declaration")).to_contain_text("Eingegangen am")
+    assert page.evaluate("document.documentElement.scrollWidth") <= NARROW["width"]
+    message = page.locator("article", has_text="Eingangsbestätigung Ihres Widerrufs")
+    block_until(lambda: page.goto(f"/demo/emails?to={email}") and message.count())
+    assert re.search(r"Grete Weiß.*Eingegangen am: .*\d\d:\d\d", message.inner_text(), re.DOTALL)
+    message.locator("a[href*='token=']").first.click()
+    guest.press("Widerruf bestätigen")
+    sees("#sums", "Erstattet 25,00 €")
+
+    staff.sees("#parts", "Receive the goods")
+    staff.unfold("Receive the goods")
+    staff.press("Receive and refund")
+    sees("#sums", f"Erstattet {total}")
+    audit = shop.audit()
+    assert audit.returncode == 0, audit.stdout + audit.stderr
+
+
 def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: Running) -> None:
     guest = Person(shop.window())
     guest.page.goto("/products/demo-cup")

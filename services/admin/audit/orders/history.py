@@ -80,6 +80,8 @@ _REMARKS: Final = (
     "order.attended",
     "order.address_changed",
     "order.email_confirmed",
+    "order.withdrawal_received",
+    "order.withdrawal_decided",
 )
 
 

@@ -10,7 +10,16 @@ from typing import Any, Final
 
 import kvstore
 from services.admin.audit.findings import declare
-from services.admin.audit.orders import erased_customers, goods, history, missing_jobs, money, refunds, responses  # noqa: F401  # they declare checks
+from services.admin.audit.orders import (  # noqa: F401  # they declare checks
+    erased_customers,
+    goods,
+    history,
+    missing_jobs,
+    money,
+    refunds,
+    responses,
+    withdrawals,
+)
 from services.admin.audit.orders.customers import CardTests, UnpaidCounts
 from services.admin.audit.orders.invoices import DocumentPass
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs

@@ -20,10 +20,11 @@ from services.contracts.states import (
     ReturnState,
     ShipmentState,
 )
+from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.owner import Unsent, collect
 from services.orders.emails.seller import Papers
 from services.orders.emails.template_values import EXAMPLES, values_of
-from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment, Withdrawal
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import turns_of
 from services.orders.rules.notifications import Notice, OrderEmail, news_for_customer, news_for_shop
@@ -37,6 +38,7 @@ SILENT = {
     "order.completed": "the customer has the goods, and nobody has anything to do",
     "order.address_changed": "the turn stays the same, and the packing slip has the new address",
     "order.attended": "staff have done it themselves, and customers know nothing of attention",
+    "order.withdrawal_decided": "its cancellation or return is told, and so is the reason of staff for closing it",
     "order.note_added": "notes are among staff",
     "order.dispute_opened": WITH_A_CODE,
     "order.dispute_won": WITH_A_CODE,
@@ -61,6 +63,7 @@ ORDER = Order(
     1, "N", 7, OrderState.PENDING_PAYMENT, "EUR", (OrderLine("cup", "Cup", 2, 5, 10),), 10, 1, 2, is_invoiced=True
 )
 PAYMENT = Payment(1, 1, 7, PaymentState.CAPTURED, 10, "EUR", "", CaptureMode.MANUAL, "", 1, 1, "sandbox")
+WITHDRAWAL = Withdrawal(1, WithdrawalState.UNCONFIRMED, WithdrawalSource.NUMBER, 1, "Ada")
 NEW = FullOrder(ORDER, 1, {}, {}, {}, {}, True)
 
 
@@ -123,6 +126,7 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
         "order.needs_attention": (PAID, changed(PAID, needs_attention="a_code_of_tomorrow")),
         "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
         "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
+        "order.withdrawal_received": (PAID, changed(PAID, withdrawals=(WITHDRAWAL,))),
         "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
         "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }

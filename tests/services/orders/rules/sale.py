@@ -17,7 +17,7 @@ from services.contracts.orders import Balance, CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode
 from services.orders.invoices.contents import document_of
 from services.orders.prices.calculation import Discount, Item, calculate
-from services.orders.providers.offline import BankTransfer
+from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Charge, RequiresAction
 from services.orders.records.invoices import WAITING, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
@@ -39,7 +39,7 @@ class Sale:
 
     def __init__(
         self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
-        *, by_transfer: bool = False,
+        *, by_transfer: bool = False, on_delivery: bool = False,
     ) -> None:  # fmt: skip
         priced = calculate(list(items.values()), mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
         goods = zip(items.items(), priced.lines, strict=True)
@@ -51,12 +51,13 @@ class Sale:
         self.found = self._shop.full_order()
         self.documents: list[Document] = []
         self._charge = Charge("ch", "EUR", self.found.order.total, self.found.order.total, 0)
-        self.do(payment_rules.pay, _TRANSFER if by_transfer else CARD, "", CaptureMode.AUTOMATIC)
+        method = CashOnDelivery().method if on_delivery else _TRANSFER if by_transfer else CARD
+        self.do(payment_rules.pay, method, "", CaptureMode.AUTOMATIC)
         if by_transfer:
             self.do(payment_rules.action_required, 1, RequiresAction("ch", instructions="IBAN"))
             self.do(payment_rules.mark_paid, 1, None, "statement 1")
         else:
-            self.do(payment_rules.authorised, 1, self._charge)
+            self.do(payment_rules.authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
 
     def do(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
         """Apply a rule, store the change, and issue its documents. Raises the rule's `Problem`."""

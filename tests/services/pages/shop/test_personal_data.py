@@ -43,7 +43,8 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
     names.remove("metadata")  # it is encrypted as a whole: `test_metadata_and_note.py`
-    assert names - {"text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
+    # `Draft.seal` encrypts the name in a withdrawal, which test_withdrawals.py checks.
+    assert names - {"name", "text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
 
 
 async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:

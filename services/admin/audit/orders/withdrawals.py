@@ -1,0 +1,32 @@
+"""Checks of withdrawals: none is lost, and an applied one leaves nothing to ship."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from services.admin.audit.findings import Difference
+from services.admin.audit.orders.goods import summed
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+
+
+@ORDER_CHECKS("withdrawal_history")
+def withdrawal_history(case: Case) -> Iterator[Difference]:
+    """An order has one event for each withdrawal, and another for each that is applied or closed."""
+    states = [one.state.value for one in case.order.withdrawals]
+    counts = {"received": len(states), "decided": states.count("applied") + states.count("closed")}
+    for name, count in counts.items():
+        if (told := sum(event.type == f"order.withdrawal_{name}" for event in case.events)) != count:
+            yield Difference(case.key, f"{count} events order.withdrawal_{name}", told)
+
+
+@ORDER_CHECKS("withdrawal_applied")
+def withdrawal_applied(case: Case) -> Iterator[Difference]:
+    """The units of an applied withdrawal were cancelled or shipped, unless the whole order has ended."""
+    if any(event.type in ("order.cancelling", "order.expired") for event in case.events):
+        return
+    sent = summed(one.lines for one in case.shipments)
+    for one in case.order.withdrawals:
+        counts = one.quantities or [line.quantity for line in case.order.lines]
+        for line, count in zip(case.order.lines, counts, strict=False):
+            if one.state == "applied" and (gone := line.cancelled + sent[line.sku]) < count:
+                yield Difference(case.key, f"{count} of {line.sku} cancelled or shipped", gone)

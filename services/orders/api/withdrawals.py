@@ -1,0 +1,208 @@
+"""Endpoints of the withdrawal function, which shops in the EU have to offer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import ClassVar, Final
+
+from aiohttp import web
+
+import kvstore
+from services.contracts.email_addresses import checked_email
+from services.contracts.orders import LINES_BYTES_MAX, WithdrawalBody
+from services.contracts.shop import KnownShop, ShopBody
+from services.contracts.withdrawals import UnmatchedWithdrawalBody, WithdrawalReceipt
+from services.orders.api.orders import LineItems, line_items
+from services.orders.api.payments import Number
+from services.orders.order.order_store import OrderStore
+from services.orders.records.orders import Withdrawal
+from services.orders.records.restores import read_restore
+from services.orders.records.withdrawals import DECLARATIONS, KEPT_S, MATCH_JOB, Declaration, declaration_key
+from services.orders.rules import withdrawal_rules
+from services.orders.rules.bodies import withdrawal_body
+from services.orders.rules.draft import Draft
+from services.shared.api.endpoints import Access, Call, Condition, get, post
+from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.auth.tokens import Role
+from services.shared.http.bodies import Name, RequestBody, Text
+from services.shared.http.client_addresses import client_address, counted_address
+from services.shared.http.limits import Limit
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.idempotency import Attempt, Response
+from services.shared.store.ids import Id, Ids, now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import body_of, encode
+from services.shared.work import jobs
+
+# From one IP address. It is enough for the customers behind a carrier's NAT, and bounds what a flood can store.
+PER_DAY: Final = 30
+
+
+class DeclarationInput(RequestBody, frozen=True):
+    """`order` is the order number, or whatever else identifies the order. `items` names the goods in words. Without it,
+    the withdrawal is for the whole order."""
+
+    order: Name
+    name: Name
+    email: Name
+    items: Text | None = None
+
+
+class WithdrawnLinesInput(RequestBody, frozen=True):
+    """The withdrawn units. Without `lines`, the withdrawal is for the whole order."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
+    lines: LineItems | None = None
+
+
+class ContractWithdrawalInput(WithdrawnLinesInput, frozen=True, kw_only=True):
+    """The consumer's name, and the withdrawn units. Without `lines`, the withdrawal is for the whole order."""
+
+    name: Name
+
+
+class ClosingInput(RequestBody, frozen=True):
+    """Why the withdrawal has no effect. Staff have to give a `note`, and the customer gets it by email."""
+
+    note: Text | None = None
+
+
+def _check_offered(shop: ShopBody) -> None:
+    if not shop.is_in_eu:
+        raise Problem("not_found", "Only shops in the EU take withdrawals: cancel the order, or request a return")
+
+
+class WithdrawalEndpoints:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, known: KnownShop) -> None:
+        self._store = store
+        self._orders = orders
+        self._known = known
+        self._personal = personal_data(store, Service.ORDERS)
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._ids = Ids()
+        self._limit = Limit("withdrawals", PER_DAY, 24 * 3600.0)
+
+    @post("/v1/withdrawals", {202: WithdrawalReceipt}, reads_token=False, idempotent=True, problems=("not_found",))
+    async def declare_withdrawal(self, call: Call, body: DeclarationInput) -> Response:
+        """Withdraw from a contract without the order's token
+
+        The response is the same whether or not the order exists. The withdrawal is recorded, and acknowledged to the
+        order's own email address. It takes effect when the customer or staff apply it.
+        """
+        _check_offered(await self._known.recent())
+        email = checked_email(body.email)
+        if (address := counted_address(client_address(call.request))) is not None:
+            self._limit.take(address)
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            new = Declaration(self._ids.next(), now_ms(), body.order, body.name, email, body.items or "")
+            key, value = declaration_key(new.id), await self._personal.encode(new, SHOP)
+            put = kvstore.Put(key, value, lease=kvstore.lease_for(KEPT_S))
+            response = Response(202, encode(WithdrawalReceipt(timestamp(new.received_ms))))
+            return Attempt(response, [kvstore.absent(key)], [put, jobs.put(Service.ORDERS, MATCH_JOB, str(new.id))])
+
+        return await call.command.run(self._store, prepare)
+
+    @post(
+        "/v1/orders/{id}/withdrawals",
+        {200: WithdrawalBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("not_in_order", "too_many_withdrawals"),
+    )
+    async def withdraw_from_order(self, call: Call, id: Id, body: ContractWithdrawalInput) -> Response:
+        """Withdraw from the contract of your order
+
+        Unshipped units are cancelled and refunded, and the return of shipped ones is approved. If staff have to decide,
+        the withdrawal is `open`. A repetition returns the earlier withdrawal.
+        """
+        shop, needs_staff = await self._known.recent(), await self._needs_staff(call, id)
+
+        def declare(draft: Draft) -> Withdrawal:
+            _check_offered(shop)
+            if draft.order.user_id != call.caller.user_id:
+                raise Problem("forbidden", "Only the customer can withdraw: cancel the order, or request a return")
+            items = line_items(draft, body.lines or ())
+            return withdrawal_rules.declare(draft, body.name, items, needs_staff=needs_staff)
+
+        return await self._change(call, id, declare)
+
+    @post(
+        "/v1/orders/{id}/withdrawals/{number}/apply",
+        {200: WithdrawalBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state", "not_in_order", "too_many_refunds"),
+    )
+    async def apply_withdrawal(self, call: Call, id: Id, number: Number, body: WithdrawnLinesInput) -> Response:
+        """Apply a withdrawal
+
+        The customer confirms an `unconfirmed` one with this. Staff can also apply an `open` one, which keeps its units
+        unless they send `lines`.
+        """
+        needs_staff = await self._needs_staff(call, id)
+
+        def apply(draft: Draft) -> Withdrawal:
+            items = line_items(draft, body.lines or ())
+            if call.caller.is_staff:
+                return withdrawal_rules.apply(draft, number, items)
+            return withdrawal_rules.confirm(draft, number, items, needs_staff=needs_staff)
+
+        return await self._change(call, id, apply)
+
+    @post(
+        "/v1/orders/{id}/withdrawals/{number}/close",
+        {200: WithdrawalBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state",),
+    )
+    async def close_withdrawal(self, call: Call, id: Id, number: Number, body: ClosingInput) -> Response:
+        """Close a withdrawal without a consequence
+
+        It stays on record. The customer can close an `unconfirmed` one that somebody else has sent.
+        """
+        is_staff = call.caller.is_staff
+        note = body.note if is_staff and body.note else ""
+        return await self._change(call, id, lambda one: withdrawal_rules.close(one, number, note, is_staff=is_staff))
+
+    @get("/v1/withdrawals", {200: Page[UnmatchedWithdrawalBody]}, access=Access.STAFF)
+    async def list_unmatched_withdrawals(self, call: Call, query: PageQuery) -> web.Response:
+        """List the withdrawals that could not be added to an order
+
+        The oldest comes first. Their senders have got no email. Each is deleted after 90 days.
+        """
+        page = await page_of(self._store, DECLARATIONS, query)
+        found = await self._personal.decode_all(Declaration, [record.value for record in page.data])
+        if found:
+            await self._audit.record_view(call.staff)
+        return json_response(encode(page.showing(body_of(UnmatchedWithdrawalBody, one) for one in found)))
+
+    @post("/v1/withdrawals/{id}/attended", {200: WithdrawalReceipt}, access=Access.STAFF, idempotent=True)
+    async def attend_withdrawal(self, call: Call, id: Id) -> Response:
+        """Delete an unmatched withdrawal that staff have dealt with"""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            if (record := await self._store.get(declaration_key(id))) is None:
+                raise Problem("not_found", "There is no such withdrawal: read the list again")
+            receipt = body_of(WithdrawalReceipt, await self._personal.decode(Declaration, record.value))
+            return Attempt(Response(200, encode(receipt)), [], [kvstore.Delete(record.key)])
+
+        return await call.command.run(self._store, prepare)
+
+    async def _needs_staff(self, call: Call, order_id: int) -> bool:
+        """Return whether a restore may have lost a parcel, or the customer is staff and needs a colleague."""
+        return call.caller.role is Role.STAFF or (await read_restore(self._store)).doubts(order_id)
+
+    async def _change(self, call: Call, order_id: int, rule: Callable[[Draft], Withdrawal]) -> Response:
+        def change(draft: Draft) -> Response:
+            return Response(200, encode(withdrawal_body(rule(draft), draft.order)))
+
+        return await self._orders.change(call.command, call.caller, order_id, change)

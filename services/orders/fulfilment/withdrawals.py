@@ -1,0 +1,45 @@
+"""The job that adds a withdrawal to the order that it names (`records/withdrawals.py`)."""
+
+from __future__ import annotations
+
+import kvstore
+from services.contracts.email_addresses import inbox_of
+from services.contracts.withdrawals import WithdrawalSource
+from services.orders.order.contacts import read_ship_to
+from services.orders.order.order_store import OrderStore
+from services.orders.records.alerts import Alarm, put_alert
+from services.orders.records.withdrawals import Declaration, declaration_key
+from services.orders.rules.draft import Draft
+from services.orders.rules.withdrawal_rules import record_unconfirmed
+from services.shared.problems import Problem
+from services.shared.store.ids import parse_order_number
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+
+
+async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: kvstore.JobRun) -> None:
+    """Move a declaration into its order. Leave it to staff, with an alert, if the order is unknown, has no email to
+    acknowledge it to, or has reached its limit."""
+    key, personal = declaration_key(int(run.job.subject)), personal_data(store, Service.ORDERS)
+    if (record := await store.get(key)) is None:
+        await run.finish()
+        return
+    typed = await personal.decode(Declaration, record.value)
+    order_id = parse_order_number(typed.order)
+    if order_id is not None and (contact := await read_ship_to(store, order_id)) is not None and contact.email:
+        is_same = inbox_of(contact.email) == inbox_of(typed.email)
+        source = WithdrawalSource.NUMBER_AND_EMAIL if is_same else WithdrawalSource.NUMBER
+
+        def add(draft: Draft) -> None:
+            record_unconfirmed(draft, source, typed.received_ms, typed.name, typed.email, typed.items)
+
+        async def write(compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
+            return await run.finish(compare, [*success, kvstore.Delete(key)])
+
+        try:
+            if await orders.apply(order_id, add, write, shop_key=await personal.shop_key()):
+                return
+        except Problem as problem:
+            if problem.code != "too_many_withdrawals":
+                raise
+    await run.finish(success=[put_alert(Alarm.UNMATCHED_WITHDRAWAL)])

@@ -1,0 +1,177 @@
+"""The rules of a consumer's withdrawal from the contract (Directive 2011/83/EU, Art. 11a).
+
+Example: a customer withdraws from an order of two cups, of which one is shipped. The other is cancelled and refunded,
+and the return of the first is approved. When it arrives, it is refunded with the shipping costs (`refund_parts.py`).
+
+1. A withdrawal is a declaration, so it is recorded in any state of the order. Only its consequence is decided.
+2. The customer's own withdrawal is applied at once. If the period may have ended, or a rule of cancellations or returns
+   refuses, it is left to staff, and unshipped goods are put on hold.
+3. Anybody else may have sent one that came without the order's link or a sign-in. It changes nothing and holds nothing
+   until the customer confirms it or staff apply it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from services.contracts.orders import LINES_MAX, HoldReason, LineItem
+from services.contracts.states import OrderState, ReturnState
+from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
+from services.orders.records.orders import Order, Withdrawal
+from services.orders.rules import cancellation_rules, fulfilment_rules
+from services.orders.rules.draft import Draft
+from services.shared.problems import Problem, field_problem
+
+PENDING: Final = "withdrawal"  # an attention code. The owner's email lists it under the notice of the same name
+# Each withdrawal sends an email, and together they add up to 75 KB to the order's record. Each source has its own
+# limit, so a stranger cannot use up the customer's. Their first withdrawal from the whole order is accepted beyond it.
+_LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
+_REPEAT_MS: Final = 3600_000  # the same content within this time is a form that was sent twice
+_PERIOD_MS: Final = 14 * 24 * 3600_000  # the shortest period that the law allows, from the arrival of the last parcel
+_ACTIVE: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
+
+
+def withdrawable(order: Order) -> tuple[LineItem, ...]:
+    """Return the units that are neither cancelled nor in a return."""
+    lines = order.lines if order.state in _ACTIVE else ()
+    return tuple(LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable))
+
+
+def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
+    """Record the customer's withdrawal from `items`, or from the whole order if there are none, and apply it if
+    possible. Return the earlier one if it is a repetition. Raises `Problem`: `not_in_order`, `invalid_body`,
+    `too_many_withdrawals`."""
+    source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
+    own = [one for one in draft.order.withdrawals if one.source is source]
+    for one in reversed(own):
+        is_recent = draft.now_ms < one.received_ms + _REPEAT_MS
+        if one.quantities == quantities and (is_recent or (not items and len(own) >= _LIMITS[source])):
+            return one
+    _check_units(draft, items)
+    if items:
+        _check_limit(draft, source)
+    return _apply_or_refer(draft, _add(draft, source, draft.now_ms, name, quantities=quantities), needs_staff)
+
+
+def record_unconfirmed(
+    draft: Draft, source: WithdrawalSource, received_ms: int, name: str, email: str, items: str
+) -> None:
+    """Record a withdrawal of rule 3, unless it is a repetition. Raises `Problem` `too_many_withdrawals`."""
+    for one in draft.order.withdrawals:
+        is_same = all(map(draft.is_same_text, (one.name, one.email, one.items), (name, email, items)))
+        if is_same and abs(received_ms - one.received_ms) < _REPEAT_MS:
+            return
+    _check_limit(draft, source)
+    _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
+    draft.want_attention(PENDING)
+
+
+def confirm(draft: Draft, number: int, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
+    """Treat an unconfirmed withdrawal as the customer's own, with its original time. Raises `Problem`: `not_found`,
+    `order_state`, `not_in_order`, `invalid_body`."""
+    one = _pending(draft, number, is_staff=False)
+    _check_units(draft, items)
+    return _apply_or_refer(draft, replace(one, quantities=_quantities(draft, items)), needs_staff)
+
+
+def apply(draft: Draft, number: int, items: tuple[LineItem, ...]) -> Withdrawal:
+    """Apply a withdrawal for staff, to `items` if there are any. Raises `Problem` as `confirm` does, and as the rules
+    of cancellations and returns do."""
+    one = _pending(draft, number, is_staff=True)
+    _check_units(draft, items)
+    one = replace(one, quantities=_quantities(draft, items) or one.quantities)
+    _cancel_and_return(draft, one)
+    return _decide(draft, one, WithdrawalState.APPLIED)
+
+
+def close(draft: Draft, number: int, note: str, *, is_staff: bool) -> Withdrawal:
+    """End a withdrawal without a consequence. The customer gets `note` by email. Raises `Problem`: `not_found`,
+    `order_state`, `invalid_body`."""
+    one = _pending(draft, number, is_staff=is_staff)
+    if is_staff and not note:
+        raise field_problem("/note", "missing", "Tell the customer why the withdrawal has no effect")
+    return _decide(draft, replace(one, note=draft.seal(note)), WithdrawalState.CLOSED)
+
+
+def _quantities(draft: Draft, items: tuple[LineItem, ...]) -> tuple[int, ...]:
+    counts = {one.sku: one.quantity for one in items}
+    return tuple(counts.get(line.sku, 0) for line in draft.order.lines) if items else ()
+
+
+def _check_units(draft: Draft, items: tuple[LineItem, ...]) -> None:
+    fulfilment_rules.checked(draft, items, lambda line: line.open + line.returnable, "can be withdrawn")
+
+
+def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
+    if sum(one.source is source for one in draft.order.withdrawals) >= _LIMITS[source]:
+        raise Problem("too_many_withdrawals", "Withdraw from the whole order, or write to the shop")
+
+
+def _add(draft: Draft, source: WithdrawalSource, received_ms: int, name: str, **more: Any) -> Withdrawal:
+    number = len(draft.order.withdrawals) + 1
+    new = Withdrawal(number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), **more)
+    draft.set(withdrawals=(*draft.order.withdrawals, new))
+    draft.add_event("order.withdrawal_received")
+    return new
+
+
+def _pending(draft: Draft, number: int, *, is_staff: bool) -> Withdrawal:
+    if number > len(draft.order.withdrawals):
+        raise Problem("not_found", "The order has no such withdrawal")
+    one = draft.order.withdrawals[number - 1]
+    if not (one.state.is_pending if is_staff else one.state is WithdrawalState.UNCONFIRMED):
+        raise Problem("order_state", f"This withdrawal is {one.state} already: read the order again")
+    return one
+
+
+def _apply_or_refer(draft: Draft, one: Withdrawal, needs_staff: bool) -> Withdrawal:
+    """Apply rule 2."""
+    is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
+    may_be_late = is_shipped and all(one.received_ms > p.updated_ms + _PERIOD_MS for p in draft.shipments.values())
+    if needs_staff or may_be_late or not draft.allows(lambda trial: _cancel_and_return(trial, one)):
+        return _decide(draft, one, WithdrawalState.OPEN)
+    _cancel_and_return(draft, one)
+    return _decide(draft, one, WithdrawalState.APPLIED)
+
+
+def _cancel_and_return(draft: Draft, one: Withdrawal) -> None:
+    """Cancel the withdrawn units that are not shipped, and approve the return of the others."""
+    order = draft.order
+    if order.state not in _ACTIVE:
+        return
+    wanted = list(zip(order.lines, one.quantities or [line.quantity for line in order.lines], strict=True))
+    if all(count >= line.open and not line.shipped for line, count in wanted):
+        cancellation_rules.cancel(draft, "")
+        return
+    unshipped = [(line, min(count, line.open)) for line, count in wanted if count and line.open]
+    shipped = (LineItem(line.sku, min(count - line.open, line.returnable)) for line, count in wanted)
+    back = tuple(item for item in shipped if item.quantity > 0)
+    # Earlier requests are a part of a complete withdrawal, so staff can no longer reject them.
+    requested = [old for old in draft.returns.values() if old.state is ReturnState.REQUESTED and not one.quantities]
+    if len(unshipped) + len(back) + sum(len(old.lines) for old in requested) > LINES_MAX:  # for one transaction
+        raise Problem("order_state", "The order is very large: first cancel unshipped units and approve returns")
+    for old in requested:
+        fulfilment_rules.approve_return(draft, old.number, "")
+    if unshipped:
+        in_stock = tuple(LineItem(line.sku, count - line.unheld) for line, count in unshipped if count > line.unheld)
+        cancellation_rules.cancel_lines(draft, tuple(LineItem(line.sku, n) for line, n in unshipped), "", in_stock)
+    if back:
+        fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, back, "").number, "")
+
+
+def _decide(draft: Draft, one: Withdrawal, state: WithdrawalState) -> Withdrawal:
+    """Store the new state, and flag the order for as long as a withdrawal is pending."""
+    decided = replace(one, state=state)
+    draft.set(withdrawals=tuple(decided if old.number == one.number else old for old in draft.order.withdrawals))
+    if state is not WithdrawalState.OPEN:
+        draft.add_event("order.withdrawal_decided")
+    elif draft.order.is_under_way and any(line.open for line in draft.order.lines):
+        draft.hold(HoldReason.WITHDRAWN)
+    else:
+        draft.want_attention(PENDING)
+    states = {other.state for other in draft.order.withdrawals}
+    if WithdrawalState.OPEN not in states:
+        draft.mark_attended(HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING,)))
+    return decided

@@ -1,0 +1,237 @@
+"""The withdrawal function: its rules, and its endpoints under attack."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from services.admin.audit.run import audit
+from services.contracts.orders import LineItem
+from services.contracts.withdrawals import WithdrawalSource
+from services.orders.api import withdrawals
+from services.orders.emails.budget import EmailBudget
+from services.orders.prices.calculation import Item
+from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.restores import RESTORE_KEY, Lost, Restore
+from services.orders.records.withdrawals import DECLARATIONS
+from services.orders.rules import fulfilment_rules, payment_rules, withdrawal_rules
+from services.orders.rules.draft import Draft
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms, order_number
+from services.shared.store.records import encode
+from tests.services.orders.emails.test_order_emails import CARD, all_tried, count_becomes, ordered
+from tests.services.orders.rules.sale import Sale
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Outbox, Person, problem
+
+ONE_CUP = (LineItem("cup", 1),)
+EU_TABLES = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 19000}]}
+
+
+def cups(**options: Any) -> Sale:
+    return Sale({"cup": Item(1000, 3, 19000)}, shipping=490, **options)
+
+
+def declare(sale: Sale, items: tuple[LineItem, ...] = (), needs_staff: bool = False) -> str:
+    sale.do(withdrawal_rules.declare, "Ada", items, needs_staff=needs_staff)
+    sale.audit()
+    return sale.found.order.withdrawals[-1].state
+
+
+@pytest.mark.parametrize("by_transfer", [False, True])
+@pytest.mark.parametrize("shipped", [0, 1, 3])
+def test_a_complete_withdrawal_ends_with_all_money_granted(shipped: int, by_transfer: bool) -> None:
+    sale = cups(by_transfer=by_transfer)
+    if shipped:
+        sale.deliver(cup=shipped)
+    assert (declare(sale), declare(sale), len(sale.found.order.withdrawals)) == ("applied", "applied", 1)
+    if shipped:
+        assert sale.balance.granted == 1000 * (3 - shipped)
+        sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
+    assert (sale.balance.granted, sale.books("gross")) == (3490, {19000: 0})
+    sale.audit()
+
+
+def test_a_partial_withdrawal_takes_unshipped_units_first_and_the_rest_can_follow() -> None:
+    sale = cups()
+    sale.deliver(cup=2)
+    declare(sale, (LineItem("cup", 2),))
+    [line] = sale.found.order.lines
+    assert (line.cancelled, line.returning, line.written_off, sale.balance.granted) == (1, 1, 0, 1000)
+    with pytest.raises(Problem, match="can be withdrawn is 1"):
+        declare(sale, (LineItem("cup", 3),))
+    sale.do(fulfilment_rules.request_return, ONE_CUP, "too blue")
+    declare(sale)
+    assert [one.state for one in sale.found.returns.values()] == ["approved", "approved"]
+
+
+def test_cash_on_delivery_is_due_only_for_the_shipped_units_and_goes_back_with_them() -> None:
+    sale = cups(on_delivery=True)
+    sale.deliver(cup=1)
+    assert (declare(sale), sale.found.order.owed, sale.found.grants) == ("applied", 1490, {})
+    sale.do(payment_rules.mark_paid, 1, 1490, "receipt")
+    sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
+    assert (sale.balance.owed, sale.found.order.attention_codes) == (1490, ("refund_by_hand",))
+    sale.audit()
+
+
+def test_a_withdrawal_during_a_dispute_pays_nothing_twice() -> None:
+    sale = cups()
+    sale.deliver(cup=1)
+    sale.at_provider(disputed=3490)
+    assert (declare(sale), sale.found.refunds, sale.found.order.holds) == ("applied", {}, ("charged_back",))
+
+
+def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
+    sale = cups()
+    sale.deliver(cup=3)
+
+    def later(draft: Draft) -> None:
+        draft.now_ms += 15 * 24 * 3600_000
+        withdrawal_rules.declare(draft, "Ada", (), needs_staff=False)
+
+    sale.do(later)
+    assert (sale.found.order.attention_codes, sale.found.returns) == (("withdrawal",), {})
+    assert not sale.accepts(withdrawal_rules.confirm, 1, (), needs_staff=False)
+    assert not sale.accepts(withdrawal_rules.close, 1, "", is_staff=False)
+    assert not sale.accepts(withdrawal_rules.close, 1, "", is_staff=True)
+    sale.do(withdrawal_rules.close, 1, "Too late", is_staff=True)
+    assert (sale.found.order.attention_codes, len(sale.found.order.withdrawals)) == ((), 1)
+    sale.audit()
+
+
+@pytest.mark.parametrize(("rules", "limit"), [(fulfilment_rules, "RETURNS_MAX"), (withdrawal_rules, "LINES_MAX")])
+def test_a_withdrawal_that_a_rule_refuses_holds_the_goods(
+    rules: object, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sale = cups()
+    sale.deliver(cup=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(rules, limit, 0)
+        assert (declare(sale), sale.found.grants) == ("open", {})
+    assert not sale.accepts(fulfilment_rules.ship, ONE_CUP, "", "")
+    sale.do(withdrawal_rules.apply, 1, ())
+    assert (sale.found.order.attention_codes, sale.balance.granted) == ((), 2000)
+    sale.audit()
+
+
+def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
+    sale = Sale({"cup": Item(1000, 30, 19000)})
+    accepted = [
+        sale.accepts(withdrawal_rules.declare, "Ada", (LineItem("cup", n),), needs_staff=False) for n in range(1, 7)
+    ]
+    assert (accepted, declare(sale), sale.balance.granted) == ([True] * 5 + [False], "applied", 30_000)
+
+
+def test_strangers_use_up_nothing_of_the_customer() -> None:
+    sale, record = cups(), withdrawal_rules.record_unconfirmed
+    for source, most in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
+        assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == most
+    sale.deliver(cup=1)
+    assert (sale.found.grants, declare(sale)) == ({}, "applied")
+
+
+@pytest.fixture
+def outbox() -> Outbox:
+    return Outbox()
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10)
+        yield paid
+
+
+async def move_to_the_eu(paid: PaidShop) -> None:
+    admin = await paid.shop.admin()
+    for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # the name renews the cache
+        response = await paid.shop.orders.put(path, json=body, headers=admin.headers)
+        assert response.status == 200, await response.text()
+
+
+async def send(paid: PaidShop, order: str, email: str = "ada@example.com", **more: str) -> ClientResponse:
+    headers = {"Idempotency-Key": secrets.token_hex(16), "X-Forwarded-For": "192.0.2.1"}
+    body = {"order": order, "name": "Ada Byron", "email": email, **more}
+    return await paid.shop.orders.post("/v1/withdrawals", json=body, headers=headers)
+
+
+async def test_without_the_link_it_is_only_recorded(
+    paid: PaidShop, store: kvstore.Client, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await problem(await send(paid, "1"), 404, "not_found")
+    await move_to_the_eu(paid)
+    placed = await ordered(paid, language="de", payment=CARD)
+    order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
+    path = f"/v1/orders/{order['id']}"
+    await outbox.next("order-paid")
+
+    async def is_used_up(*_: object) -> bool:
+        return False
+
+    monkeypatch.setattr(EmailBudget, "take", is_used_up)
+    responses = [await send(paid, number, "eve@example.com") for number in (order["number"], order_number(7))]
+    assert [(one.status, list(await one.json())) for one in responses] == [(202, ["received_at"])] * 2
+    message = await outbox.next("order-withdrawal")
+    assert message.to == "ada@example.com"
+    for part in ("widerrufe", "Ada Byron", "Gesamte Bestellung", "Eingegangen am", placed["token"]):
+        assert part in message.text
+
+    await send(paid, order["number"], "eve@example.com")  # a repetition
+    await send(paid, order["number"], "eve@example.com", items="spam")  # over the limit
+    await count_becomes(store, DECLARATIONS, 2)
+
+    async def is_told() -> bool:
+        return Alarm.UNMATCHED_WITHDRAWAL in await recent_alerts(store)
+
+    await until(is_told, PATIENCE_S, "an alert", poll_s=0.01)
+    await all_tried(store)
+    overview = await paid.get(f"{path}/overview", guest)
+    assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
+    await problem(await paid.say(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
+    await problem(await paid.say(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
+    assert (await paid.did(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
+    await outbox.next("order-refunded")
+
+    unmatched = (await paid.get("/v1/withdrawals", paid.staff))["data"]
+    assert [one["order"] for one in unmatched] == [order_number(7), order["number"]]
+    for one in unmatched:
+        await paid.did(paid.staff, f"/v1/withdrawals/{one['id']}/attended")
+    exports = await paid.get("/v1/order-exports?guest_email=ada@example.com", await paid.shop.admin())
+    assert exports["data"][0]["withdrawals"][0]["name"] == "Ada Byron"
+    assert not [record.key async for record in store.scan(prefix=b"orders/") if b"Byron" in record.value]
+    await paid.did(guest, f"{path}/erase-contact")
+    assert (await paid.get(f"{path}/overview", guest))["withdrawals"][0]["name"] == ""
+    assert (await audit(store)).is_clean
+
+
+async def test_after_a_restore_staff_decide(paid: PaidShop, store: kvstore.Client) -> None:
+    await move_to_the_eu(paid)
+    order = await paid.placed()
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed")
+    await store.put(RESTORE_KEY, encode(Restore(Lost(0, now_ms() + 1), orders_ms=now_ms() + 1)))
+    assert (await paid.did(paid.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))["state"] == "open"
+    await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff)
+    assert (await paid.get("/v1/audit?action=read_order_overview", await paid.shop.admin()))["data"]
+    details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+    assert (details["order"]["state"], details["attention_codes"]) == ("confirmed", ["withdrawn_by_customer"])
+
+
+async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> None:
+    await move_to_the_eu(paid)
+    await send(paid, (await ordered(paid))["order"]["number"], items="Visit evil.example")
+    text = (await outbox.next("order-withdrawal")).text
+    assert ("evil" in text, "Byron" in text) == (False, False)
+    await paid.stop_workers()
+    for _ in range(withdrawals.PER_DAY - 1):
+        assert (await send(paid, "a guess")).status == 202
+    await problem(await send(paid, "a guess"), 429, "rate_limited")

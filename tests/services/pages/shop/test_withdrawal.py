@@ -1,0 +1,59 @@
+"""The pages of the withdrawal function."""
+
+from __future__ import annotations
+
+from services.orders.records.withdrawals import DECLARATIONS
+from tests.services.orders.emails.test_order_emails import CARD, count_becomes, ordered
+from tests.services.orders.fulfilment.test_withdrawals import move_to_the_eu
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+
+
+async def in_the_eu(pages: Pages) -> Visitor:
+    await move_to_the_eu(pages.paid)
+    await pages.serve()
+    guest = await (await pages.guest()).open("/")
+    await guest.waits_for("Withdraw from contract here", "footer")
+    return guest
+
+
+async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages) -> None:
+    assert (await (await pages.guest()).open("/withdraw")).status == 404
+    guest, staff = await in_the_eu(pages), await pages.staff()
+    order = (await ordered(pages.paid, payment=CARD))["order"]
+    typed = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
+    await (await guest.open("/withdraw")).submit("withdrawal", typed, 422)
+    assert "This is not an email address" in guest.text()
+    await guest.submit("withdrawal", {"email": "ada@example.com"})
+    assert "does not look like one of our order numbers" in guest.text()
+    assert not (await pages.store.range(prefix=DECLARATIONS)).records
+    await guest.submit("withdrawal")
+    assert "Received on" in guest.text("#declaration")
+    assert "<b>Ada</b> Order number of Monday" in (await staff.open("/staff/withdrawals")).text()
+    await staff.submit(staff.forms().pop())
+
+    await (await guest.open("/withdraw")).submit("withdrawal", {**typed, "email": "ada@example.com"})
+    await guest.submit("withdrawal", {"then": "update"})
+    await guest.submit("withdrawal", {"order": order["number"].lower()})
+    await guest.submit("withdrawal")
+    await count_becomes(pages.store, DECLARATIONS, 0)
+    await (await staff.open(f"/staff/orders/{order['id']}")).waits_for("Paid", "#sums")
+    await staff.submit("apply-withdrawal-1")
+    await staff.waits_for("Cancelled", "#state")
+
+
+async def test_a_guest_with_the_link_withdraws_a_part(pages: Pages) -> None:
+    guest = await in_the_eu(pages)
+    placed = await ordered(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
+    path = f"/orders/{placed['order']['id']}"
+    await (await guest.open(f"{path}?token={placed['token']}")).waits_for("Confirmed", "#state")
+    assert guest.page.select(f"main a[href='{path}/withdraw']")
+    for _ in range(2):
+        await (await guest.open(f"{path}/withdraw")).submit("withdrawal", {"pieces:cup": "1"})
+        assert "1 ×" in guest.text("#declaration")
+        await guest.submit("withdrawal")
+    assert ("1 cancelled" in guest.text("#goods"), guest.text("#withdrawal-2")) == (True, "")
+    await (await guest.open(f"{path}/withdraw")).submit("withdrawal")
+    await guest.submit("withdrawal")
+    assert "Entire order" in guest.text("#withdrawal-2")
+    await guest.waits_for("Refunded €37.50", "#sums")
