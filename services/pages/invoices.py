@@ -82,7 +82,7 @@ async def save_settings(visit: Visit) -> None:
     await visit.orders.send(
         "PUT", _SETTINGS, body, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
     )
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def export(visit: Visit) -> web.Response:

@@ -144,4 +144,4 @@ async def change_address(visit: Visit) -> None:
 async def request_return(visit: Visit) -> None:
     reason = visit.text("reason") or visit.reader.text(N_("No reason was given"))
     await visit.command(order_path(visit, "/returns"), {"lines": visit.quantities(), "reason": reason})
-    visit.say(N_("The return is requested."))
+    visit.say(N_("Your return has been requested."))

@@ -54,11 +54,11 @@ def in_short(order: OrderBody) -> str:
     if order.state is OrderState.PENDING_PAYMENT:
         return N_("Payment")
     if order.state is OrderState.CANCELLING:
-        return N_("Release of the money")
+        return N_("Payment release")
     if order.return_status is ReturnState.REQUESTED:
-        return N_("Decision on a return")
+        return N_("Return approval")
     if _waits_for_capture(order):
-        return N_("Capture of the money")
+        return N_("Payment capture")
     if _to_ship(order):
         return N_("Shipment or cancellation") if order.refunded >= order.captured > 0 else N_("Shipment")
     if order.return_status in _WAITS_FOR_GOODS:
@@ -130,7 +130,7 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.COLLECT_CASH if order.quote.is_pickup:
             return N_("%(amount)s is due at pickup."), {"amount": reader.money(owed(order), order.currency)}
         case Step.SHIP:
-            return N_("The goods have to be packed and shipped."), {}
+            return N_("The order is being prepared for shipment."), {}
         case Step.COLLECT_CASH:
             cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
             return N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash

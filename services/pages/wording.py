@@ -25,19 +25,19 @@ STATES: Final = {
     "pending_payment": (N_("Not paid"), "warn"),
     "confirmed": (N_("Confirmed"), "info"),
     "completed": (N_("Completed"), "good"),
-    "cancelling": (N_("Being cancelled"), "warn"),
+    "cancelling": (N_("Cancelling"), "warn"),
     "cancelled": (N_("Cancelled"), "plain"),
     "expired": (N_("Expired"), "plain"),
     "created": (N_("Started"), "info"),
-    "authorising": (N_("At the provider"), "info"),
+    "authorising": (N_("Processing"), "info"),
     "unknown": (N_("No response yet"), "warn"),
     "requires_action": (N_("Not paid yet"), "warn"),
     "authorised": (N_("Authorised"), "info"),
     "due_on_delivery": (N_("To be paid on delivery"), "info"),
-    "capturing": (N_("Being captured"), "info"),
-    "partially_captured": (N_("Partly paid"), "warn"),
+    "capturing": (N_("Capturing"), "info"),
+    "partially_captured": (N_("Partially paid"), "warn"),
     "captured": (N_("Paid"), "good"),
-    "voiding": (N_("Being released"), "warn"),
+    "voiding": (N_("Releasing"), "warn"),
     "voided": (N_("Released"), "plain"),
     "failed": (N_("Failed"), "bad"),
     "pending": (N_("On its way"), "info"),
@@ -45,15 +45,15 @@ STATES: Final = {
     "settled": (N_("Refunded"), "good"),
     "withdrawn": (N_("Withdrawn"), "plain"),
     "succeeded": (N_("Sent"), "good"),
-    "settled_outside": (N_("Paid in another way"), "good"),
+    "settled_outside": (N_("Paid manually"), "good"),
     "shipped": (N_("Shipped"), "info"),
     "delivered": (N_("Delivered"), "good"),
     "lost": (N_("Lost"), "bad"),
-    "returned_to_sender": (N_("Came back"), "warn"),
+    "returned_to_sender": (N_("Returned to sender"), "warn"),
     "requested": (N_("Requested"), "warn"),
     "approved": (N_("Approved"), "info"),
     "rejected": (N_("Rejected"), "plain"),
-    "partially_received": (N_("Partly received"), "warn"),
+    "partially_received": (N_("Partially received"), "warn"),
     "received": (N_("Received"), "good"),
     "closed": (N_("Closed"), "plain"),
 }
@@ -71,9 +71,9 @@ ORDER_EVENTS: Final = {
     "order.completed": N_("The order is completed"),
     "order.cancelling": N_("The order is being cancelled"),
     "order.cancelled": N_("The order is cancelled"),
-    "order.expired": N_("The time to pay is over"),
-    "order.lines_cancelled": N_("Units were cancelled"),
-    "order.lines_lost": N_("Units got lost"),
+    "order.expired": N_("The payment deadline has passed"),
+    "order.lines_cancelled": N_("Items were cancelled"),
+    "order.lines_lost": N_("Items were lost in transit"),
     "order.invoice_reissued": N_("The invoice was cancelled and issued again"),
     "order.dispute_opened": N_("The payment was disputed at the bank"),
     "order.dispute_won": N_("The bank decided the dispute for the shop"),
@@ -106,13 +106,13 @@ PARTIES: Final = {
     "carrier": N_("Waiting for the carrier"),
 }
 WORK_LISTS: Final = {
-    "return_decision": N_("Returns to decide"),
-    "capture": N_("Money to capture"),
+    "return_decision": N_("Return requests"),
+    "capture": N_("Payments to capture"),
     "shipment": N_("Orders to ship"),
     "cancellation": N_("Refunded goods to cancel"),
-    "transfer": N_("Awaited bank transfers"),
-    "return_goods": N_("Returns on their way"),
-    "delivery": N_("Parcels on their way"),
+    "transfer": N_("Pending bank transfers"),
+    "return_goods": N_("Returns in transit"),
+    "delivery": N_("Shipments in transit"),
 }
 ATTENTION: Final = {
     "late_capture": N_("The money arrived after the order was closed. Check that it was refunded."),
@@ -123,7 +123,7 @@ ATTENTION: Final = {
     "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
     "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
     "capture_refused": N_("The provider refused to capture the money. Capture it again, or cancel the order."),
-    "hold_lost": N_("The bank no longer holds the money. The customer has to pay again."),
+    "hold_lost": N_("The payment authorisation has expired. The customer has to pay again."),
     "refunded_at_provider": N_("Somebody refunded money at the provider. Check that before you ship."),
     "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
     "given_twice": N_("The customer got the same money back twice. Ask the provider."),
@@ -146,7 +146,7 @@ ATTENTION: Final = {
 OWNER_EMAILS: Final = {
     "orders": N_("New orders"),
     "cancellations": N_("Cancelled orders"),
-    "returns": N_("Returns to decide"),
+    "returns": N_("Return requests"),
     "attention": N_("Chargebacks, holds, and other orders that need attention"),
     "alarms": N_("Alerts about the whole shop"),
 }
@@ -214,10 +214,10 @@ JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed at the bank."),
-    "insufficient_funds": N_("The card does not cover the amount."),
+    "insufficient_funds": N_("The card has insufficient funds."),
     "insufficient_credit": N_("Your store credit does not cover the total."),
     "expired_card": N_("The card has expired."),
-    "hold_lost": N_("The bank no longer holds the money."),
+    "hold_lost": N_("The payment authorisation has expired."),
 }
 # The titles of the providers that come with the shop.
 PROVIDERS: Final = {
@@ -228,11 +228,11 @@ PROVIDERS: Final = {
 }
 N_("Card")  # a usual title of a provider
 PAYMENT_FLOWS: Final = {
-    "redirect": N_("You pay on the page of the payment provider"),
-    "qr": N_("You scan a code with your phone"),
-    "account": N_("The amount is taken from your credit"),
-    "transfer": N_("We ship when your money has arrived"),
-    "on_delivery": N_("You pay the carrier"),
+    "redirect": N_("Pay securely on the payment provider's page"),
+    "qr": N_("Scan a QR code with your phone"),
+    "account": N_("Pay with your store credit balance"),
+    "transfer": N_("We ship once your payment arrives"),
+    "on_delivery": N_("Pay the carrier on delivery"),
 }
 # The labels of the postal code and the region, by their kinds in google-i18n-address.
 ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}
@@ -259,7 +259,7 @@ REFUSALS: Final = {
     "orders_unavailable": N_(
         "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
     ),
-    "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
+    "foreign_form": N_("This form has expired. Reload the page, and make sure that cookies are enabled."),
     "waited_form": N_("It is your turn now. Enter your password, and send the form again."),
     "stale_form": N_(
         "Nothing was done, because you have signed in or out meanwhile. Check the form, and send it again."
@@ -271,8 +271,8 @@ REFUSALS: Final = {
     ),
     "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
     "outdated_form": _OUTDATED,
-    "no_quantity": N_("Choose at least one unit."),
-    "sku_taken": N_("A product with this SKU exists already."),
+    "no_quantity": N_("Choose at least one item."),
+    "sku_taken": N_("A product with this SKU already exists."),
     "handle_taken": N_("Another product has this address."),
     "no_variants": N_("A product needs at least one variant. To stop selling it, switch off “For sale”."),
     "product_too_large": N_(
@@ -299,17 +299,17 @@ REFUSALS: Final = {
     "no_shipping_rate": N_(
         "We cannot ship these goods to this country. Reduce the quantity, or choose another country."
     ),
-    "coupon_unknown": N_("There is no coupon with this code."),
+    "coupon_unknown": N_("This coupon code is not valid."),
     "coupon_expired": N_("This coupon is not valid at this time."),
-    "coupon_used_up": N_("This coupon is used up."),
-    "coupon_not_applicable": N_("This coupon is not for this cart. It may need goods of a higher value."),
+    "coupon_used_up": N_("This coupon has reached its usage limit."),
+    "coupon_not_applicable": N_("This coupon does not apply to your cart. It may require a higher order amount."),
     "coupon_needs_account": N_("Sign in to use this coupon."),
     "coupon_throttled": N_("You have tried too many codes. Wait a few minutes, or order without a coupon."),
-    "payment_needs_account": N_("Sign in to pay in this way."),
-    "amount_too_small": N_("The total is too small for this way to pay. Choose another one."),
-    "payment_method_unavailable": N_("This way to pay is not available for this order. Choose another one."),
-    "not_found": N_("There is nothing at this address, or you may not see it."),
-    "forbidden": N_("Your account may not do this."),
+    "payment_needs_account": N_("Sign in to use this payment method."),
+    "amount_too_small": N_("The total is too low for this payment method. Choose another one."),
+    "payment_method_unavailable": N_("This payment method is not available for this order. Choose another one."),
+    "not_found": N_("This page does not exist, or you do not have access to it."),
+    "forbidden": N_("You do not have permission to do this."),
     "malformed_request": N_("The request is not valid. Open the page again."),
     **dict.fromkeys(_OF_FIELDS, _MARKED),
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
@@ -330,15 +330,15 @@ REFUSALS: Final = {
         " change. If you send the form again, it replaces the change."
     ),
     "idempotency_key_reused": _OUTDATED,
-    "order_state": N_("The state of the order does not allow this any more."),
-    "wrong_credentials": N_("The email or the password is wrong."),
-    "wrong_password": N_("The password is wrong."),
+    "order_state": N_("This is no longer possible for this order."),
+    "wrong_credentials": N_("Incorrect email or password."),
+    "wrong_password": N_("Incorrect password."),
     "code_required": N_("Type your password again, and the code from your authenticator app."),
     "wrong_code": N_("The code is wrong, or it was used before. Wait for the next one."),
     "no_enrolment": N_("This has taken too long. Set the second factor up again."),
     "own_account": N_("Another admin has to do this."),
     "common_password": N_("This password is too easy to guess. Choose another one."),
-    "email_taken": N_("An account with this email exists already."),
+    "email_taken": N_("An account with this email already exists."),
     "account_blocked": N_("This account is blocked. Ask the shop why."),
     "invalid_mail_token": N_("This link was used or has expired, or it is for another account. Ask for a new one."),
     "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
@@ -351,10 +351,12 @@ REFUSALS: Final = {
     "too_many_lines": N_("The cart is full. Order it, or remove a product."),
     "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
     "unpaid_budget": N_("Cash on delivery is not available for so many goods now. Pay in advance, or order less."),
-    "email_not_verified": N_("For this way to pay, confirm your email in your account's settings, and order with it."),
+    "email_not_verified": N_(
+        "To use this payment method, verify your email address in your account settings and order with that address."
+    ),
     "mixed_currencies": N_("All products of a cart must have the same currency."),
-    "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
-    "payment_in_progress": N_("A payment is in progress already. Wait for its result."),
+    "cart_ordered": N_("This cart has already been ordered. You can find the order in your account."),
+    "payment_in_progress": N_("A payment is already in progress. Please wait for it to finish."),
     "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A quantity is too large. Check the numbers in the form."),
@@ -389,7 +391,7 @@ REFUSALS: Final = {
     ),
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The shop did not respond in time. It may have done what you asked."),
-    "internal": N_("The shop has made a mistake. Please try again later."),
+    "internal": N_("Something went wrong on our side. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
     **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
     **dict.fromkeys(("provider_unavailable", "body_timeout"), _UNAVAILABLE),
@@ -410,16 +412,16 @@ _FIELD_ERRORS: Final = {
     "percent_or_amount": N_("Type either a percent or an amount."),
     "ends_too_early": N_("The end must come after the start."),
     "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
-    "code_taken": N_("A coupon with this code exists already."),
+    "code_taken": N_("A coupon with this code already exists."),
     "needs_responsible_person": N_("The responsible person must be in the EU."),
     "invalid_net_quantity": N_("Type a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
-    "needs_tax_id": N_("Type a VAT id or a tax number."),
-    "invalid_number": N_("Type a whole number."),
+    "needs_tax_id": N_("Enter a VAT ID or a tax number."),
+    "invalid_number": N_("Enter a whole number."),
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
     "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
-    "invalid_postal_code": N_("This is not a postal code of this country."),
+    "invalid_postal_code": N_("Enter a valid postal code for this country."),
     "other_region": N_("This postal code belongs to another state or province. Check both."),
-    "invalid_region": N_("This is not a region of this country."),
+    "invalid_region": N_("Enter a valid region for this country."),
     "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
     "too_many_variants": N_("A product can have at most 250 variants."),
     "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add units to each."),
@@ -439,7 +441,7 @@ LEGAL_TEXTS: Final = {
 
 def refusal_text(refusal: Refusal) -> str:
     """Return the message for a refusal."""
-    return refusal.text or REFUSALS.get(refusal.code, N_("The shop has refused this."))
+    return refusal.text or REFUSALS.get(refusal.code, N_("This request could not be completed."))
 
 
 def page_text(refusal: Refusal, names: Container[str]) -> str:
@@ -469,7 +471,7 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
     if refusal.code not in _OF_FIELDS:
         return refusal_text(refusal)
     if name == "email":
-        return N_("This is not an email address.")
+        return N_("Enter a valid email address.")
     return _FIELD_ERRORS.get(error.code, N_("This value is not allowed here."))
 
 

@@ -25,7 +25,7 @@ OBSTACLES: Final[dict[ObstacleCode, str]] = {
     "no_shipping_currency": "The shop has no shipping costs in their currency. Add some.",
     "too_heavy": "They weigh more than the shipping costs allow. Add shipping costs without a limit of weight.",
     "below_least_price": "They cost less than the shipping costs demand. Add shipping costs without a least price.",
-    "no_payment": "No way to pay takes the amount or the currency of one unit. Offer bank transfer as well.",
+    "no_payment": "No payment method accepts their price or currency. Offer bank transfer as well.",
     "no_tax_rate": "Nobody can order them to this country, because it has no rate for their tax class. Add one.",
     "standard_rate": "They are sold with the standard tax rate, because their tax class has no rate here. Add one.",
 }

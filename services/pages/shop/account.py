@@ -59,13 +59,13 @@ async def add_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":  # show the fields of another country
         return (await show_addresses(visit)).response(visit)
     await visit.users.send("POST", f"{_ME}/addresses", visit.address())
-    visit.say(N_("The address is saved."))
+    visit.say(N_("Address saved."))
     return "/account/addresses"
 
 
 async def delete_address(visit: Visit) -> None:
     await visit.users.send("DELETE", f"{_ME}/addresses/{visit.name('address')}")
-    visit.say(N_("The address is deleted."))
+    visit.say(N_("Address deleted."))
 
 
 async def show_address(visit: Visit) -> View:
@@ -78,7 +78,7 @@ async def change_address(visit: Visit) -> str | web.Response:
         return (await show_address(visit)).response(visit)
     headers = {"If-Match": visit.header_value("etag")}
     await visit.users.send("PUT", f"{_ME}/addresses/{visit.part('id')}", visit.address(), headers=headers)
-    visit.say(N_("The address is saved."))
+    visit.say(N_("Address saved."))
     return "/account/addresses"
 
 
@@ -94,7 +94,7 @@ async def show_settings(visit: Visit) -> View:
 async def change_profile(visit: Visit) -> None:
     body = {"language": visit.reader.language, "name": visit.text("name")}
     await visit.users.send("PATCH", _ME, body, headers={"If-Match": visit.header_value("etag")})
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def change_password(visit: Visit) -> None:

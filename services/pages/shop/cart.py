@@ -22,7 +22,7 @@ from services.pages.wording import N_, REFUSALS
 from services.shared.http.admission import Stage
 
 _CODE: Final = re.compile(ONE_CODE)
-_NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")
+_NOT_ALL_STAYED: Final = N_("Some items are no longer available. Please review your cart.")
 
 
 def sku_path(sku: str) -> str:
@@ -135,7 +135,7 @@ async def add(visit: Visit) -> str:
         if problem in (LineProblem.PRODUCT_UNAVAILABLE, LineProblem.MIXED_CURRENCIES):
             raise Refusal(str(problem))
     await _set_lines(visit, cart, {sku: held.get(sku, 0) + more})
-    visit.say(N_("The product is in your cart."))
+    visit.say(N_("Added to your cart."))
     return "/cart" if visit.has_cookie else "/cart?first=1"
 
 
@@ -166,7 +166,7 @@ async def update(visit: Visit) -> str | None:
     await take_coupon(visit)
     if goes_on:
         return "/checkout"
-    visit.say(N_("The cart is updated."))
+    visit.say(N_("Your cart has been updated."))
     return None
 
 

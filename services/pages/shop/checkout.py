@@ -162,7 +162,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     memory = visit.memory  # another tab may have added more to the cart of a guest
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
-    visit.say(N_("Thank you. Your order is placed."))
+    visit.say(N_("Thank you! Your order has been placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         saved = None
         with suppress(Refusal):
@@ -172,7 +172,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     if order.total and "payment" in body:
         return await after_paying(visit, order.id, 1, is_unreserved=order.is_unreserved)
     if order.total:
-        visit.say(N_("Your order is placed, but it is not paid yet."))
+        visit.say(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
 
 

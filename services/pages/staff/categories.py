@@ -38,7 +38,7 @@ async def add(visit: Visit) -> str:
 
 async def save(visit: Visit) -> str:
     await visit.orders.send("PUT", f"/v1/categories/{visit.number('category')}", _category(visit))
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
     return _ADDRESS
 
 

@@ -53,13 +53,13 @@ async def save_manufacturer(visit: Visit) -> str:
             if error.pointer.startswith("/responsible_person/"):
                 raise wrong_field(f"eu_{error.pointer.rpartition('/')[2]}", error.code) from None
         raise
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
     return _ADDRESS
 
 
 async def remove_manufacturer(visit: Visit) -> str:
     await visit.orders.send("DELETE", _MANUFACTURER, parameters={"brand": visit.parameter("brand")})
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
     return _ADDRESS
 
 
@@ -84,12 +84,12 @@ async def upload_notice(visit: Visit) -> None:
     if not visit.uploads:
         raise Refusal("invalid_picture")
     await visit.orders.send("PUT", _notice_path(visit), visit.uploads[0])
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def remove_notice(visit: Visit) -> None:
     await visit.orders.send("DELETE", _notice_path(visit))
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 _ACTIONS: Final = {

@@ -45,7 +45,7 @@ async def save(visit: Visit) -> None:
         await visit.orders.send("PUT", _BANNER, visit.uploads[0])
     elif "no_banner" in visit.form:
         await visit.orders.send("DELETE", _BANNER)
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 def _ids(visit: Visit, name: str) -> list[int]:

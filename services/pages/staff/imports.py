@@ -22,10 +22,10 @@ _PLAIN_PRODUCTS_MAX: Final = 10_000  # as a plain CSV file, these can be uploade
 _FIELDS: Final = {
     "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
     "currency": N_("Currency"), "options": N_("Options"), "is_active": N_("For sale"), "variants": N_("Variants"),
-    "pictures": N_("Images"), "picture_texts": N_("Texts of the images"), "categories": N_("Categories"),
-    "price": N_("Price"), "former_price": N_("Former price"), "barcode": N_("Barcode"), "tax_class": N_("Tax class"),
+    "pictures": N_("Images"), "picture_texts": N_("Alt texts"), "categories": N_("Categories"),
+    "price": N_("Price"), "former_price": N_("Regular price"), "barcode": N_("Barcode"), "tax_class": N_("Tax class"),
     "weight_g": N_("Weight in grams"), "customer_limit": N_("Limit per order"), "picture": N_("Image"),
-    "is_counted": N_("The stock is counted"), "needs_shipping": N_("Needs shipping"), "stock": N_("Stock"),
+    "is_counted": N_("Track quantity"), "needs_shipping": N_("Needs shipping"), "stock": N_("Stock"),
     "net_quantity": N_("Net quantity"), "safety_information": N_("Warnings and safety information"),
 }  # fmt: skip
 

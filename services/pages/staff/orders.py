@@ -152,7 +152,7 @@ def _part(visit: Visit, kind: str, verb: str) -> str:
 
 async def capture(visit: Visit) -> None:
     await visit.command(_part(visit, "payments", "capture"), {})
-    visit.say(N_("The capture is on its way to the provider."))
+    visit.say(N_("Payment capture requested."))
 
 
 async def mark_paid(visit: Visit) -> None:
@@ -233,19 +233,19 @@ async def lose(visit: Visit) -> None:
 async def take_back(visit: Visit) -> None:
     body = {"restocked": visit.quantities("restocked", may_be_none=True), "reason": visit.text("reason")}
     await visit.command(_part(visit, "shipments", "take-back"), body)
-    visit.say(N_("The parcel is taken back."))
+    visit.say(N_("Shipment marked as returned to sender."))
 
 
 async def cancel_lines(visit: Visit) -> None:
     restocked = visit.quantities("restocked", may_be_none=True)
     body = {"lines": visit.quantities(), "restocked": restocked, "reason": visit.text("reason")}
     await visit.command(order_path(visit, "/cancel-lines"), body)
-    visit.say(N_("The units are cancelled."))
+    visit.say(N_("Items cancelled."))
 
 
 async def write_off(visit: Visit) -> None:
     await visit.command(order_path(visit, "/write-off"), {"reason": visit.text("reason")})
-    visit.say(N_("The cash is written off."))
+    visit.say(N_("Payment written off."))
 
 
 async def reissue_invoice(visit: Visit) -> None:
@@ -277,7 +277,7 @@ async def receive(visit: Visit) -> None:
     if visit.text("refund_amount"):
         body["refund_amount"] = _money(visit, "refund_amount")
     await visit.command(_part(visit, "returns", "receive"), body)
-    visit.say(N_("The goods are received."))
+    visit.say(N_("Return received."))
 
 
 def _with_note(kind: str, verb: str, notice: str, **fixed: str) -> Action:
@@ -293,7 +293,7 @@ def _with_note(kind: str, verb: str, notice: str, **fixed: str) -> Action:
 
 async def attend(visit: Visit) -> None:
     await visit.command(order_path(visit, f"/attended/{visit.name('code')}"))
-    visit.say(N_("It is marked as done."))
+    visit.say(N_("Marked as done."))
 
 
 async def add_note(visit: Visit) -> None:

@@ -45,7 +45,7 @@ async def _change(visit: Visit, change: Callable[[Json], None]) -> None:
     await visit.orders.send(
         "PUT", TABLES, tables, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
     )
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def save_settings(visit: Visit) -> None:
@@ -154,7 +154,7 @@ async def create_coupon(visit: Visit) -> str:
 async def save_coupon(visit: Visit) -> None:
     headers = {"If-Match": visit.header_value("etag")}
     await visit.orders.send("PUT", f"/v1/coupons/{visit.part('code')}", _coupon(visit), headers=headers)
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 _ACTIONS: Final[dict[str, Action]] = {

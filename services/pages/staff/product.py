@@ -147,7 +147,7 @@ async def save(visit: Visit) -> str:
         for row in changed:
             if row not in of_new:
                 await _adjust_stock(visit, row, stock_key)
-                visit.say(N_("The change of the stock is saved. Do not type it again."))
+                visit.say(N_("Inventory adjustment saved. Do not enter it again."))
     except Refusal as refusal:
         if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
             visit.form["stock_key"] = next_key
@@ -162,9 +162,13 @@ async def save(visit: Visit) -> str:
     except Refusal as refusal:
         raise form.marked(refusal) from None
     product_id = reply.decoded(ProductBody).id
-    visit.say(N_("The product is created.") if is_new else N_("Your changes are saved."))
+    visit.say(N_("The product is created.") if is_new else N_("Your changes have been saved."))
     if any(not row.variant.is_counted for row in changed):
-        visit.say(N_("Saved. The units do not limit sales until you tick “Count the stock, and stop selling at 0”."))
+        visit.say(
+            N_(
+                "Saved. The quantity does not limit sales until you tick “Track quantity and stop selling when out of stock”."
+            )
+        )
     try:
         for row in of_new:
             await _adjust_stock(visit, row, stock_key)

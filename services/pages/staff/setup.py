@@ -93,18 +93,18 @@ async def save_name(visit: Visit) -> None:
     await visit.orders.send("PUT", _SHOP, body)
     if visit.uploads:
         await visit.orders.send("PUT", f"{_SHOP}/logo", visit.uploads[0])
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def remove_logo(visit: Visit) -> None:
     await visit.orders.send("DELETE", f"{_SHOP}/logo")
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def save_budget(visit: Visit) -> None:
     body = {name: visit.number(name) for name in Budget.__struct_fields__}
     await visit.orders.send("PUT", f"{_SHOP}/unpaid-budget", body)
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 async def send_test_email(visit: Visit) -> str:
@@ -119,7 +119,7 @@ async def save_owner_emails(visit: Visit) -> None:
     kinds = [kind for kind in OwnerMailKind if kind in visit.form]
     body = {"email": visit.text("email") or None, "language": visit.reader.language, "kinds": kinds}
     await visit.orders.send("PUT", f"{_SHOP}/owner-mails", body)
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
 
 
 def _text_path(visit: Visit) -> str:
@@ -155,7 +155,7 @@ async def save_text(visit: Visit) -> str:
     headers = {"If-None-Match": "*"} if etag == _NO_TEXT else {"If-Match": etag}
     method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
     await visit.orders.send(method, _text_path(visit), body, headers=headers)
-    visit.say(N_("Your changes are saved."))
+    visit.say(N_("Your changes have been saved."))
     return "/staff/setup"
 
 

@@ -150,7 +150,7 @@ def order(customer: Customer, sale: Sale) -> None:
     customer.press("Go to checkout")
     fill(page, {**sale.address, "email": "1"})
     customer.press(re.compile(sale.order_button))
-    customer.sees("main", customer.texts["This is not an email address."])
+    customer.sees("main", customer.texts["Enter a valid email address."])
     fill(page, {"email": BUYER})
     customer.press(re.compile(sale.order_button))
 
@@ -212,7 +212,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
 
         customer.open("/register")
         fill(phone, {"name": sale.address["name"], "email": BUYER, "password": "seven quiet herons"})
-        customer.press("Create the account")
+        customer.press("Create account")
         customer.open("/products/1")
         customer.press("Add to cart")
         customer.press("Go to checkout")

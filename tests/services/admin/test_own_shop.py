@@ -163,7 +163,7 @@ def set_up(owner: Reader, products: Path) -> None:
     owner.press("Invoices")
     page.get_by_label("Country").select_option("DE", force=True)
     address = {"Street": "Am Markt 1", "Postal code": "10115", "City": "Berlin"}
-    owner.save("Seller's details", {**address, "VAT id": "DE123456789"})
+    owner.save("Seller's details", {**address, "VAT ID": "DE123456789"})
 
     owner.press("Setup")
     owner.type({"Email": OWNER})
@@ -196,9 +196,9 @@ def ship(owner: Reader) -> None:
     owner.press("Orders")
     owner.look()
     owner.page.locator("main a[href^='/staff/orders/']").first.click()
-    owner.save("The money has come", {"Number of the bank statement": "1"}, "Mark as paid")
+    owner.save("Mark as paid", {"Number of the bank statement": "1"}, "Mark as paid")
     owner.sees("#waits", "packed and shipped")
-    owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Ship the parcel")
+    owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
     owner.look()
 
 

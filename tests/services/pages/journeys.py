@@ -92,7 +92,7 @@ def register(customer: Person) -> None:
     customer.press("Create an account")
     email = f"ada-{secrets.token_hex(2)}@example.com"
     customer.type({"Your name": "Ada", "Email": email, "Password": _PASSWORD})
-    customer.press("Create the account")
+    customer.press("Create account")
     expect(customer.page.get_by_role("status")).to_contain_text("Your account is ready")
 
 
@@ -144,7 +144,7 @@ def reach_bank(customer: Person) -> None:
     page = customer.page
     block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
     if "/orders/" in page.url:  # the provider was slower than the checkout waits
-        customer.sees("main", "Pay in another way")
+        customer.sees("main", "Use another payment method")
         customer.press(re.compile("Confirm at your bank|Go on to the payment page"))
     expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
 
@@ -167,14 +167,14 @@ def open_order(staff: Person, customer: Person) -> None:
 def ship(staff: Person) -> None:
     staff.sees("#waits", "have to be packed and shipped")
     staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.unfold("Ship"))
-    staff.press("Ship the parcel")
+    staff.press("Mark as shipped")
 
 
 def return_one_unit(customer: Person) -> None:
     customer.sees("#goods", "delivered")
-    form = customer.unfold("Return goods")
+    form = customer.unfold("Return items")
     customer.type({form.locator(".quantity span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
-    customer.press("Request the return")
+    customer.press("Request return")
 
 
 def sell_and_kill(visitor: Person) -> int:

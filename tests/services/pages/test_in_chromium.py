@@ -77,7 +77,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
         expect(staff.page.get_by_label("A note")).to_be_focused()
     staff.type({"Message": "Please send it"}, staff.unfold("Approve"))
     staff.press("Approve the return")
-    staff.type({"Message": "It is as new"}, staff.unfold("Receive the goods"))
+    staff.type({"Message": "It is as new"}, staff.unfold("Receive return"))
     staff.press("Receive and refund")
     staff.type({"Or goodwill": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
     staff.press("Send the refund")
@@ -112,7 +112,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     journeys.reach_bank(guest)
     page.go_back()
     guest.sees("#waits", "The order is not paid yet")
-    guest.press("Go on to the payment page")
+    guest.press("Continue to payment")
     journeys.confirm_at_bank(guest)
     assert page.locator("#sums").inner_text().startswith(figures)
     heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
@@ -143,7 +143,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
         block_until(lambda: page.goto(order_url) and words in " ".join(page.locator(selector).inner_text().split()))
 
     page.goto("/")
-    page.locator("[name=q]").first.fill("demo-cup")  # TODO(issue 62): search with a typo
+    page.locator("[name=q]").first.fill("espreso")
     with page.expect_navigation():
         page.keyboard.press("Enter")
     with page.expect_navigation():
@@ -154,7 +154,12 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     address = {"email": email, "name": "Grete Weiß", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin"}
     for name, value in address.items():
         page.locator(f"main [name={name}]").fill(value)
-    total = "42,40 €"  # TODO(issue 62): choose express shipping, and add its price
+    total = "50,40 €"
+    page.get_by_role("radio", name="Express").check()
+    if not has_script:
+        with page.expect_navigation():
+            page.locator("#shipping-methods button").click()
+    expect(page.locator("#sums .total")).to_contain_text(total)
     submit("#order")
     order_url = page.url.partition("?")[0]
     sees("#sums", f"Bezahlt {total}")
@@ -162,7 +167,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     journeys.sign_in(staff, shop)
     journeys.open_order(staff, guest)
     staff.unfold("Ship").locator("[type=number]").fill("1")
-    staff.press("Ship the parcel")
+    staff.press("Mark as shipped")
     staff.press("Mark as delivered")
 
     number = page.get_by_role("heading", level=1).inner_text().split()[-1]
@@ -182,8 +187,8 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     guest.press("Widerruf bestätigen")
     sees("#sums", "Erstattet 25,00 €")
 
-    staff.sees("#parts", "Receive the goods")
-    staff.unfold("Receive the goods")
+    staff.sees("#parts", "Receive return")
+    staff.unfold("Receive return")
     staff.press("Receive and refund")
     sees("#sums", f"Erstattet {total}")
     audit = shop.audit()

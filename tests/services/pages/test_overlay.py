@@ -92,6 +92,21 @@ async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
     assert (email.subject, "wrapping" in email.text, "&lt;Lamps&gt;" in email.html) == ("1234 payée", True, True)
 
 
+async def test_blocks_beside_the_price_and_the_buttons(pages: Pages, tmp_path: Path) -> None:
+    def filled(template: str, **blocks: str) -> dict[str, str]:
+        parts = (f"{{% block {name} %}}{text}{{% endblock %}}" for name, text in blocks.items())
+        return {f"templates/{template}": f'{{% extends "original/{template}" %}}' + "".join(parts)}
+
+    files = filled("shop/product.html", beside_price="Only {{ variant.sku }}", beside_cart_button="Free returns")
+    files |= filled("shop/checkout.html", beside_order_button="Pay {{ cart.total }} safely")
+    check_folder(folder := write(tmp_path, files))
+    await pages.serve(overlay=Overlay(folder))
+    customer = await pages.customer()
+    assert re.search("Only cup.*Free returns", (await customer.open("/products/cup")).text())
+    await customer.submit("add", {"quantity": 1})
+    assert "Pay 1250 safely" in (await customer.open("/checkout")).text()
+
+
 def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
     write(tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in ("base.html", "shop/cart.html")})
     check_folder(tmp_path)

@@ -27,7 +27,7 @@ def fill(given):
     Country.objects.create(iso_3166_1_a2="DE", printable_name="Germany", is_shipping_country=True)
     for email in given["customers"]:
         User.objects.create_user(email, email, given["password"])
-    kind, partner = ProductClass.objects.create(name="Goods"), Partner.objects.create(name="Shop")
+    kind, partner = ProductClass.objects.create(name="Subtotal"), Partner.objects.create(name="Shop")
     paths = sorted({tuple(one["category"]) for one in given["products"]})
     categories, products, others = {path: create_from_sequence(path)[-1] for path in paths}, [], []
     for one in given["products"]:

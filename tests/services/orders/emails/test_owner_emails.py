@@ -48,7 +48,7 @@ async def test_the_owner_is_told_of_an_order_a_return_and_a_hold(
             ("hold", None, "Orders on hold"),
             ("release", None, "Orders to ship"),
             ("shipments", {}, ""),
-            ("returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "Jackpot"}, "Returns to decide"),
+            ("returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "Jackpot"}, "Return requests"),
         ):
             await paid.did(paid.staff, f"{path}/{command}", body)
             assert not heading or heading in (await outbox.next("owner-summary")).subject

@@ -48,7 +48,7 @@ async def test_after_back_at_the_bank_the_unpaid_order_can_be_paid_in_each_other
     for address in ("/cart", "/products/pot"):
         assert (await customer.open(address)).page.select(f"#unpaid [href='{order}']")
     assert (await customer.open("/checkout")).url.path == order
-    await customer.waits_for("Go on to the payment page")
+    await customer.waits_for("Continue to payment")
     await customer.submit("pay", {"way": "sandbox_qr"})
     await customer.waits_for("Scan this code")
     assert customer.page.select("img#qr")

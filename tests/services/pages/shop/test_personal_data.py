@@ -178,7 +178,7 @@ async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: 
     await staff.waits_for("Send the refund to the customer")
     assert "Not sent yet" in staff.text("#grant-1")
     assert "Refund 1 · Not sent yet" in staff.text("#story")
-    assert "At the provider" not in staff.text("#story")
+    assert "Processing" not in staff.text("#story")
     await (await guest.open(path)).submit("erase", status=409)
     assert "Try again when it is paid" in guest.text()
     await staff.submit("settle-1")

@@ -92,7 +92,12 @@ async def test_the_sitemap_has_each_product_for_sale_once(pages: Pages, monkeypa
     assert f"Sitemap: {ORIGIN}/sitemap.xml\n" in (await guest.open("/robots.txt")).html
     texts, categories, *parts = [await listed(path) for path in await listed("/sitemap.xml")]
     assert "/terms" in texts
-    assert set(categories) == {"/", "/products", "/shipping-and-payment", *(f"/?category={one}" for one in ids.values())}
+    assert set(categories) == {
+        "/",
+        "/products",
+        "/shipping-and-payment",
+        *(f"/?category={one}" for one in ids.values()),
+    }
     handles = [[path.removeprefix("/products/") for path in part] for part in parts]
     assert handles == [["a-cup", "%3C%26%3E", "cup"], ["spade", "%C3%A9clair-recipe"], ["hoodie"]]
     assert [await response_to(guest, f"/sitemaps/{part}.xml") for part in ("0", "01", "4")] == ["404"] * 3

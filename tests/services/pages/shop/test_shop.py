@@ -36,7 +36,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
     await guest.submit("order", {"phone": ""})  # all other fields have kept their values
     await guest.waits_for("The bank declined the card")
-    assert "Waiting for you" in guest.text("#waits")
+    assert "Action required" in guest.text("#waits")
     await guest.submit("pay", {"way": "sandbox:tok_ok"})
     await guest.waits_for("have to be packed and shipped", "#waits")
     assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")

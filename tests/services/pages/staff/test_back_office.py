@@ -200,7 +200,7 @@ async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> Non
     staff, customer = await pages.staff(), await pages.customer()
     await customer.buy({"pot": 1})
     await staff.open(f"/staff{customer.url.path}")
-    await staff.waits_for("Give it as store credit")
+    await staff.waits_for("Refund to store credit")
     await staff.submit("refund", {"amount": "20.00", "to_credit": "on", "reason": "a scratch"})
     await (await customer.open("/account/credit")).waits_for("20.00", "#balances")
     await (await customer.put_into_cart("cup")).open("/checkout")
@@ -241,7 +241,7 @@ async def test_a_colleague_accepts_the_late_transfer_of_a_member_of_staff(pages:
     await buyer.waits_for("IBAN")
     address = f"/staff{buyer.url.path}"
     await pages.paid.end_time_to_pay({"id": buyer.url.name})
-    await (await colleague.open(address)).waits_for("Accept late money")
+    await (await colleague.open(address)).waits_for("Accept late payment")
     assert "your own order" in (await buyer.open(address)).text("#own-order")
     assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()
     await colleague.submit("accept-late-1", {"reference": "statement 9"})

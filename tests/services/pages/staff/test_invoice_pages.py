@@ -7,6 +7,18 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
 
+async def test_the_invoice_of_a_small_business_has_no_tax_columns(pages: Pages) -> None:
+    staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
+    seller = {**ADDRESS, "tax_number": "12/345", "exemption": "No VAT under § 19 UStG", "keep_years": 8}
+    await (await staff.open("/staff/invoices")).submit("save", seller)
+    await customer.buy({"cup": 2})
+    await customer.waits_for("Invoice 000001")
+    document = (await customer.open(str(customer.page.select("#documents a")[0]["href"]))).text("#document")
+    assert "Total €25.00" in document
+    assert "§ 19 UStG" in document
+    assert "Tax rate" not in document
+
+
 async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
     assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()

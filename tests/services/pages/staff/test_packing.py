@@ -20,7 +20,7 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert "Bank transfer" in (await staff.open(f"/staff/orders/{awaited['id']}")).text("#payments")
 
     await staff.open("/staff/packing")
-    assert staff.text("#counts") == "Orders to ship 2 Awaited bank transfers 1"
+    assert staff.text("#counts") == "Orders to ship 2 Pending bank transfers 1"
     assert staff.text("#to-pack a") == f"{old['number']} {new['number']}"
     await staff.submit(f"ship-{old['id']}")
     assert staff.text("#to-pack a") == new["number"]
