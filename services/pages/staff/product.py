@@ -164,11 +164,7 @@ async def save(visit: Visit) -> str:
     product_id = reply.decoded(ProductBody).id
     visit.say(N_("The product is created.") if is_new else N_("Your changes have been saved."))
     if any(not row.variant.is_counted for row in changed):
-        visit.say(
-            N_(
-                "Saved. The quantity does not limit sales until you tick “Track quantity and stop selling when out of stock”."
-            )
-        )
+        visit.say(N_("Saved. The quantity does not limit sales until you turn on “Track quantity”."))
     try:
         for row in of_new:
             await _adjust_stock(visit, row, stock_key)
