@@ -17,7 +17,7 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
 from services.contracts.prices import PriceMode, rate_text
 from services.contracts.states import ReturnState, ShipmentState
-from services.contracts.withdrawals import WithdrawalState
+from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.seller import Papers
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
@@ -187,7 +187,8 @@ def values_of(
             values |= {"state": one.state.value, "message": one.note}
         case OrderEmail.WITHDRAWAL:
             sent = order.withdrawals[number - 1]
-            is_trusted = order.is_proved or found.was_authorised  # as for the address in a confirmation
+            # Order numbers can be guessed, so a sender who knows nothing else must not write to the customer.
+            is_trusted = (order.is_proved or found.was_authorised) and sent.source is not WithdrawalSource.NUMBER
             values |= {name: getattr(sent, name) if is_trusted else "" for name in ("name", "email", "items")}
             values |= {"goods": goods(withdrawal_body(sent, order).lines), "received_at": moment(sent.received_ms)}
             values |= {"is_partial": bool(sent.items), "is_unconfirmed": sent.state is WithdrawalState.UNCONFIRMED}

@@ -182,8 +182,9 @@ async def test_without_the_link_it_is_only_recorded(
     assert [(one.status, list(await one.json())) for one in responses] == [(202, ["received_at"])] * 2
     message = await outbox.next("order-withdrawal")
     assert message.to == "ada@example.com"
-    for part in ("widerrufe", "Ada Byron", "Gesamte Bestellung", "Eingegangen am", placed["token"]):
+    for part in ("widerrufe", "Gesamte Bestellung", "Eingegangen am", placed["token"]):
         assert part in message.text
+    assert ("Byron" in message.text, "eve@" in message.text) == (False, False)
 
     await send(paid, order["number"], "eve@example.com")  # a repetition
     await send(paid, order["number"], "eve@example.com", items="spam")  # over the limit
@@ -196,6 +197,8 @@ async def test_without_the_link_it_is_only_recorded(
     await all_tried(store)
     overview = await paid.get(f"{path}/overview", guest)
     assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
+    await send(paid, order["number"])
+    assert "Ada Byron" in (await outbox.next("order-withdrawal")).text
     await problem(await paid.say(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
     await problem(await paid.say(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
     assert (await paid.did(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
