@@ -309,6 +309,11 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.disputes.open > 0
 
     @property
+    def has_open_withdrawal(self) -> bool:
+        """Whether the customer has withdrawn, and staff have not decided yet."""
+        return any(one.state is WithdrawalState.OPEN for one in self.withdrawals)
+
+    @property
     def refundable(self) -> int:
         """The money that the shop has and can still give back, in minor units."""
         return max(0, self.captured - self.refunded - self.disputes.taken)

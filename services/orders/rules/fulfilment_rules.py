@@ -116,6 +116,8 @@ def release(draft: Draft) -> None:
     `order_state`."""
     if not draft.order.holds:
         raise Problem("order_state", "The order is not on hold")
+    if HoldReason.WITHDRAWN in draft.order.holds and draft.order.has_open_withdrawal:
+        raise Problem("order_state", "The customer has withdrawn: apply or close the withdrawal first")
     draft.mark_attended(*draft.order.holds)
     draft.set(was_released=True)
 

@@ -53,6 +53,7 @@ from services.orders.rules.draft import (
     reconcile_soon,
     settle,
 )
+from services.orders.rules.notifications import WITHDRAWAL
 from services.orders.rules.refund_rules import (
     REFUND_BY_HAND,
     REFUND_FAILED,
@@ -304,14 +305,17 @@ def release(draft: Draft) -> None:
 
 def attend(draft: Draft, *codes: str) -> None:
     """Clear the attention codes that staff have dealt with, or all codes if none is given. A hold stays until it is
-    released, and the reminder of an open grant until that is paid or withdrawn. Raises `Problem` `order_state` if
+    released, and the reminder of an open grant or withdrawal until that has ended. Raises `Problem` `order_state` if
     `codes` has one of these."""
     if any(code in draft.order.holds for code in codes):
         raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
     reminders = (REFUND_FAILED, REFUND_BY_HAND) if has_open_grant(draft) else ()
     if any(code in reminders for code in codes):
         raise Problem("order_state", "The customer still waits for a refund: pay the open grant, or withdraw it")
-    kept = (*draft.order.holds, *reminders)
+    undecided = (WITHDRAWAL,) if draft.order.has_open_withdrawal else ()
+    if any(code in undecided for code in codes):
+        raise Problem("order_state", "The customer still waits for a decision: apply or close the withdrawal")
+    kept = (*draft.order.holds, *reminders, *undecided)
     draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
 
 

@@ -99,6 +99,8 @@ def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
         withdrawal_rules.declare(draft, "Ada", (), needs_staff=False)
 
     sale.do(later)
+    sale.do(payment_rules.attend)
+    assert not sale.accepts(payment_rules.attend, "withdrawal")
     assert (sale.found.order.attention_codes, sale.found.returns) == (("withdrawal",), {})
     assert not sale.accepts(withdrawal_rules.confirm, 1, (), needs_staff=False)
     assert not sale.accepts(withdrawal_rules.close, 1, "", is_staff=False)
@@ -117,6 +119,7 @@ def test_a_withdrawal_that_a_rule_refuses_holds_the_goods(
     with monkeypatch.context() as patch:
         patch.setattr(rules, limit, 0)
         assert (declare(sale), sale.found.grants) == ("open", {})
+    assert not sale.accepts(fulfilment_rules.release)
     assert not sale.accepts(fulfilment_rules.ship, ONE_CUP, "", "")
     sale.do(withdrawal_rules.apply, 1, ())
     assert (sale.found.order.attention_codes, sale.balance.granted) == ((), 2000)
