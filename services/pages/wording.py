@@ -136,7 +136,7 @@ ATTENTION: Final = {
         "The address or the payment has changed since the order was released. Check it again before you ship."
     ),
     "withdrawal": N_("A withdrawal needs a decision. Check its sender and the withdrawal period."),
-    "withdrawn_by_customer": N_("The customer has withdrawn. Confirm or close the withdrawal before you ship."),
+    "withdrawn_by_customer": N_("The customer has withdrawn. Confirm or close the withdrawal, or cancel the items."),
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
     "dispute_won": N_("You have won the dispute, and have the money again. Paused refunds are paid out now."),
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, so that a credit note corrects their tax."),

@@ -314,6 +314,13 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return any(one.state is WithdrawalState.OPEN for one in self.withdrawals)
 
     @property
+    def withdrawn_units(self) -> dict[str, int]:
+        """The units that the applied withdrawals name, by SKU."""
+        applied = [one.quantities for one in self.withdrawals if one.state is WithdrawalState.APPLIED]
+        lines = enumerate(self.lines)
+        return {line.sku: sum(counts[at] if counts else line.quantity for counts in applied) for at, line in lines}
+
+    @property
     def refundable(self) -> int:
         """The money that the shop has and can still give back, in minor units."""
         return max(0, self.captured - self.refunded - self.disputes.taken)

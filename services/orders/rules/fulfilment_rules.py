@@ -232,11 +232,13 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
     were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
     `order_state` if a return needs these units."""
     granted = granted_of(draft)
-    since = granted.units_since(shipment.created_ms)
+    since, withdrawn = granted.units_since(shipment.created_ms), draft.order.withdrawn_units
     changed = []
     for line, quantity in _lines_of(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
+        if withdrawn[line.sku] > line.cancelled + line.returning + line.returned:
+            draft.hold(HoldReason.WITHDRAWN)  # otherwise the packing list asks for a replacement
         paid_back = min(quantity, since[line.sku], max(0, granted.shipped_units(line) - line.returned))
         changed.append(
             replace(

@@ -126,6 +126,20 @@ def test_a_withdrawal_that_a_rule_refuses_holds_the_goods(
     sale.audit()
 
 
+@pytest.mark.parametrize(("items", "holds"), [((), ("withdrawn_by_customer",)), (ONE_CUP, ())])
+def test_withdrawn_goods_of_a_refused_parcel_are_not_shipped_again(
+    items: tuple[LineItem, ...], holds: tuple[str, ...]
+) -> None:
+    sale, parcel = cups(), (LineItem("cup", 2),)
+    sale.do(fulfilment_rules.ship, parcel, "Post", "P")
+    declare(sale, items)
+    for number in sale.found.returns:
+        sale.do(fulfilment_rules.close_return, number, "refused at the door")
+    sale.do(fulfilment_rules.take_back, 1, parcel, "refused at the door")
+    assert sale.found.order.holds == holds
+    sale.audit()
+
+
 def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
     sale = Sale({"cup": Item(1000, 30, 19000)})
     accepted = [
