@@ -255,7 +255,8 @@ def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, 
     draft.advance(OrderEvent.REOPEN)
     if draft.find(Payment, attempt).flow is not PaymentFlow.TRANSFER:
         raise Problem("order_state", "Only a bank transfer can be accepted late")
-    if order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop:
+    has_withdrawn = order.has_open_withdrawal or any(order.withdrawn_units.values())
+    if has_withdrawn or (order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop):
         raise Problem("order_state", f"The customer has cancelled this order: {_SEND_IT_BACK}")
     if order.shipments or any(line.unheld for line in order.lines):
         raise Problem("order_state", f"Goods of this order were shipped or written off: {_SEND_IT_BACK}")

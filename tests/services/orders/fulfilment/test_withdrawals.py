@@ -20,7 +20,7 @@ from services.orders.prices.calculation import Item
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.restores import RESTORE_KEY, Lost, Restore
 from services.orders.records.withdrawals import DECLARATIONS
-from services.orders.rules import fulfilment_rules, payment_rules, withdrawal_rules
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
@@ -138,6 +138,16 @@ def test_withdrawn_goods_of_a_refused_parcel_are_not_shipped_again(
     sale.do(fulfilment_rules.take_back, 1, parcel, "refused at the door")
     assert sale.found.order.holds == holds
     sale.audit()
+
+
+def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
+    sale = cups(by_transfer=True, is_paid=False)
+    sale.do(Draft.set, is_cancelled_by_shop=True)
+    sale.do(cancellation_rules.cancel, "not paid")
+    sale.do(payment_rules.voided, 1)
+    assert Draft(sale.found, now_ms()).allows(lambda draft: payment_rules.accept_late(draft, 1, None, "statement 2"))
+    sale.do(withdrawal_rules.declare, "Ada", (), needs_staff=False)
+    assert not sale.accepts(payment_rules.accept_late, 1, None, "statement 2")
 
 
 def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:

@@ -39,7 +39,7 @@ class Sale:
 
     def __init__(
         self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
-        *, by_transfer: bool = False, on_delivery: bool = False,
+        *, by_transfer: bool = False, on_delivery: bool = False, is_paid: bool = True,
     ) -> None:  # fmt: skip
         priced = calculate(list(items.values()), mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
         goods = zip(items.items(), priced.lines, strict=True)
@@ -55,7 +55,8 @@ class Sale:
         self.do(payment_rules.pay, method, "", CaptureMode.AUTOMATIC)
         if by_transfer:
             self.do(payment_rules.action_required, 1, RequiresAction("ch", instructions="IBAN"))
-            self.do(payment_rules.mark_paid, 1, None, "statement 1")
+            if is_paid:
+                self.do(payment_rules.mark_paid, 1, None, "statement 1")
         else:
             self.do(payment_rules.authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
 
