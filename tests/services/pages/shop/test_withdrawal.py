@@ -50,7 +50,7 @@ async def test_a_guest_with_the_link_withdraws_a_part(pages: Pages) -> None:
     assert guest.page.select(f"main a[href='{path}/withdraw']")
     for _ in range(2):
         await (await guest.open(f"{path}/withdraw")).submit("withdrawal", {"pieces:cup": "1"})
-        assert "1 ×" in guest.text("#declaration")
+        assert "Items 1 ×" in guest.text("#declaration")
         await guest.submit("withdrawal")
     assert ("1 cancelled" in guest.text("#goods"), guest.text("#withdrawal-2")) == (True, "")
     await (await guest.open(f"{path}/withdraw")).submit("withdrawal")
