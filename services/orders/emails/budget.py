@@ -34,7 +34,7 @@ _BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.
 def is_counted(found: FullOrder, kind: OrderEmail) -> bool:
     """Return whether an attacker could have triggered this email at no cost."""
     if kind is OrderEmail.WITHDRAWAL:  # a withdrawal voids an authorised payment before its email is sent
-        return not found.was_authorised
+        return not (found.was_authorised or found.shipments)  # a free order has no payment
     return kind in _BY_STRANGERS and not found.order.captured
 
 

@@ -9,19 +9,21 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientResponse
+from msgspec.structs import replace
 
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.orders import LineItem
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.api import withdrawals
-from services.orders.emails.budget import EmailBudget
+from services.orders.emails.budget import EmailBudget, is_counted
 from services.orders.prices.calculation import Item
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.restores import RESTORE_KEY, Lost, Restore
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
 from services.orders.rules.draft import Draft
+from services.orders.rules.notifications import OrderEmail
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.records import encode
@@ -148,6 +150,12 @@ def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
     assert Draft(sale.found, now_ms()).allows(lambda draft: payment_rules.accept_late(draft, 1, None, "statement 2"))
     sale.do(withdrawal_rules.declare, "Ada", (), needs_staff=False)
     assert not sale.accepts(payment_rules.accept_late, 1, None, "statement 2")
+
+
+def test_no_limit_drops_the_acknowledgement_for_free_goods_that_were_shipped() -> None:
+    sale = cups()
+    sale.deliver(cup=1)
+    assert not is_counted(replace(sale.found, payments={}), OrderEmail.WITHDRAWAL)
 
 
 def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
