@@ -451,13 +451,18 @@ class StripeProvider:
                 "metadata": {KEY_FIELD: request.key},
             },
         }
+        if request.currency == "CNY" and request.capture:  # WeChat Pay requires this, and cannot hold money
+            parameters["payment_method_options"] = {"wechat_pay": {"client": "web"}}
         if _PLAIN_EMAIL.fullmatch(request.email):
             parameters["customer_email"] = request.email
         sent = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
         try:
             return await self._session_result(await _change(sent, _Session))
         except _Failure as failure:
-            if failure.status >= 500 and failure.is_replayed:  # nobody will ever get a page's address for this key
+            # No retry can get a page's address if Stripe replays its failure, or knows the key with other parameters,
+            # as after an upgrade or a restore. Nobody can pay without that address.
+            is_reused = failure.status == 400 and failure.error.type == "idempotency_error"
+            if is_reused or (failure.status >= 500 and failure.is_replayed):
                 raise ProviderRefused("stripe_failed", failure.detail) from None
             raise
 

@@ -98,6 +98,10 @@ async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> No
         fake.failures = [web.json_response(error("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
         with pytest.raises(kind):
             await fake.provider().authorise(a_payment())
+    for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or first sent by an earlier release
+        fake.failures = [web.json_response(error("the key", "idempotency_error"), status=status)]
+        with pytest.raises(kind):
+            await fake.provider().authorise(a_payment())
 
 
 async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> None:
@@ -201,10 +205,11 @@ async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fak
     with pytest.raises(ProviderRefused, match=r"address: \(email\)"):
         await provider.authorise(replace(a_payment(), email="ada@example.com"))
     for email in ("zoë@example.com", "ada@example.com"):
-        request = replace(a_payment(), email=email)
+        request = replace(a_payment(capture=True), email=email, currency="CNY")
         action = await provider.authorise(request)
     unusual, sent = (one.parameters for one in fake.exchanges)
     assert (unusual.get("customer_email"), sent["customer_email"]) == (None, "ada@example.com")
+    assert sent["payment_method_options"] == {"wechat_pay": {"client": "web"}}
     assert sent.keys() <= types.keys() - {"payment_method_types"}
     known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the type also allows any text
     assert {"sepa_debit", "boleto"} < set(sent["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
