@@ -79,12 +79,13 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
 
 def _shown(product: Product, variant: Variant) -> tuple[object, ...]:
     own = (variant.price, variant.is_counted, variant.customer_limit, variant.tax_class, variant.weight_g)
-    return product.id, product.currency, product.is_active and variant.is_active, variant.needs_shipping, *own
+    is_active = product.is_active and variant.is_active
+    return product.id, product.currency, is_active, variant.needs_shipping, variant.net_quantity, *own
 
 
 def _sold(item: Item) -> tuple[object, ...]:
     own = (item.price, item.is_counted, item.customer_limit, item.tax_class, item.weight_g)
-    return item.product_id, item.currency, item.is_active, item.needs_shipping, *own
+    return item.product_id, item.currency, item.is_active, item.needs_shipping, item.net_quantity, *own
 
 
 async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[str]:

@@ -298,7 +298,7 @@ class SkuApi:
             category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
         given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
         own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
-        own["net_quantity"] = given.variants[0].net_quantity if body.net_quantity is None else body.net_quantity
+        own["net_quantity"] = body.net_quantity
         shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active", "metadata")}
         variant = replace(given.variants[0], is_active=True, needs_shipping=body.needs_shipping, **own)
         return replace(given, variants=(variant,), category_ids=category_ids, **shared)

@@ -76,7 +76,7 @@ NeedsShipping = Annotated[bool, Meta(description="False for a service or a downl
 class VariantInput(RequestBody, frozen=True):
     """A variant. `options` has a value for each option of the product; it is empty if the option does not apply.
     `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's images, or
-    empty; if it is left out, the variant keeps its image."""
+    empty. If `picture` or `net_quantity` is left out, it stays as it is."""
 
     sku: Annotated[Sku, Meta(examples=["mug-red"])]
     price: Annotated[Price, Meta(examples=[1250])]
@@ -90,7 +90,7 @@ class VariantInput(RequestBody, frozen=True):
     is_active: bool = True
     picture: Annotated[str, Meta(pattern=rf"\A({_HASH})?\Z")] | None = None
     needs_shipping: NeedsShipping = True
-    net_quantity: NetQuantity = ""
+    net_quantity: NetQuantity | None = None
 
 
 class PictureInput(RequestBody, frozen=True):
@@ -104,8 +104,8 @@ class PictureInput(RequestBody, frozen=True):
 
 class ProductInput(RequestBody, frozen=True):
     """A product with all its variants. Without `options` it has one variant. With `is_active` false it is a draft, or
-    archived: nobody can order it, and only staff see it. If `handle` or `pictures` is left out, it stays as it is. The
-    handle of a new product is then made from its name."""
+    archived: nobody can order it, and only staff see it. If `handle`, `pictures` or `safety_information` is left out,
+    it stays as it is. The handle of a new product is then made from its name."""
 
     bytes_max: ClassVar[int] = 1024 * 1024  # the largest record, also if JSON writes each character as \uXXXX
 
@@ -121,7 +121,7 @@ class ProductInput(RequestBody, frozen=True):
     pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=IMAGES_MAX)] | None = None
     is_active: bool = True
     metadata: Metadata = msgspec.field(default_factory=dict)
-    safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=ANY_LINES)] = ""
+    safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=ANY_LINES)] | None = None
 
 
 def input_of(product: Product) -> ProductInput:
@@ -149,6 +149,7 @@ def product_of(
     _check_options(given)
     images = _images(given, before)
     is_clean = before is not None and given.description == before.description
+    warnings = before.safety_information if before else ""
     product = Product(
         id=before.id if before else new_id,
         handle=given.handle or (before.handle if before else handle_from(given.name)),
@@ -166,7 +167,7 @@ def product_of(
         is_active=given.is_active,
         changed_by=before.changed_by if before else user_id,
         metadata=merged_metadata(before.metadata if before else {}, given.metadata),
-        safety_information=given.safety_information,
+        safety_information=warnings if given.safety_information is None else given.safety_information,
     )
     product = with_history(product, before, at_ms, is_imported=is_imported)
     if before is not None and product == before:
@@ -206,15 +207,19 @@ def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, 
 
 def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
     """Return the variants. If the product loses an image, its variants lose it too."""
-    held = {one.sku: one.picture for one in before.variants} if before else {}
+    held = {one.sku: one for one in before.variants} if before else {}
     known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
     variants = []
     for at, one in enumerate(given.variants):
         if len(one.sku.encode()) > SKU_BYTES_MAX:
             detail = f"A SKU may have at most {SKU_BYTES_MAX} bytes of UTF-8: shorten it"
             raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
-        image = held.get(one.sku, "") if one.picture is None else one.picture
+        old = held.get(one.sku) or Variant(one.sku, one.price)
+        image = old.picture if one.picture is None else one.picture
         if image not in known:
             raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's images")
-        variants.append(Variant(**asdict(one) | {"picture": image if image in hashes else ""}))
+        quantity = old.net_quantity if one.net_quantity is None else one.net_quantity
+        variants.append(
+            Variant(**asdict(one) | {"picture": image if image in hashes else "", "net_quantity": quantity})
+        )
     return tuple(variants)

@@ -11,6 +11,7 @@ from demo.seed.prices import TABLES
 from services.admin.audit.run import audit
 from services.orders.api import compliance
 from services.orders.catalogue.import_export.export import export
+from services.orders.records.products import item_key
 from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import imported, products, said
 from tests.services.orders.catalogue.test_images import RED, plain, saved
@@ -49,12 +50,19 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     assert SCRIPT in (await staff.open("/products/oil")).text("#product-safety")
     body = {"name": "Oil", "price": 700, "currency": "EUR"}  # from a program that does not know the new field
     assert (await pages.paid.shop.orders.put("/v1/products/oil", json=body, headers=pages.paid.staff.headers)).ok
+    path = f"/v1/catalogue/products/{(await pages.paid.get('/v1/catalogue/handles/oil'))['id']}"
+    body = {"name": "Oil", "currency": "EUR", "variants": [{"sku": "oil", "price": 800}]}
+    replaced = await pages.paid.shop.orders.put(path, json=body, headers=pages.paid.staff.headers)
+    assert SCRIPT in (await replaced.json())["safety_information"]
     file = b"".join([part async for part in export(pages.store, str)])
     assert b"1.5,l,1,l" in file
     assert b"2.5,m2,1,m2" in file
     before = await products(pages.store)
     await imported(pages.store, file)
     assert await products(pages.store) == before
+    item = await pages.store.get(item_key("oil"))
+    await pages.store.put(item.key, item.value.replace(b"1.5 l", b"15 l"))
+    assert not (await audit(pages.store)).is_clean
 
 
 async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
