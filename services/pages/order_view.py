@@ -65,6 +65,8 @@ class OrderView(OrderPageBody, frozen=True):
 
     def shown_state(self, kind: str, number: int, state: str) -> str:
         """Return the key in `wording.STATES` for a state of a part, such as payment 2."""
+        if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
+            return f"pickup_{state}"
         is_by_hand = kind == "payment" and any(one.flow.is_by_hand for one in self.payments if one.attempt == number)
         return _BY_HAND.get(state, state) if is_by_hand else state
 

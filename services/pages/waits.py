@@ -77,6 +77,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     for turn in view.turns:
         if view.shipping_hold is ShippingHold.RESTORED and turn.step in (Step.TRANSFER, Step.PAY):
             yield Party.SHOP, N_("The shop is checking payments after a fault. If you have paid, do not pay again."), {}
+        elif turn.step.party is Party.CARRIER and view.order.quote.is_pickup:
+            yield Party.CUSTOMER, *_words(view, reader, turn)
         else:
             yield turn.step.party, *_words(view, reader, turn)
     if view.disputes and view.disputes.open:

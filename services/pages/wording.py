@@ -48,6 +48,8 @@ STATES: Final = {
     "settled_outside": (N_("Paid manually"), "good"),
     "shipped": (N_("Shipped"), "info"),
     "delivered": (N_("Delivered"), "good"),
+    "pickup_shipped": (N_("Ready for pickup"), "info"),
+    "pickup_delivered": (N_("Picked up"), "good"),
     "lost": (N_("Lost"), "bad"),
     "returned_to_sender": (N_("Returned to sender"), "warn"),
     "requested": (N_("Requested"), "warn"),
@@ -232,7 +234,7 @@ PAYMENT_FLOWS: Final = {
     "qr": N_("Scan a QR code with your phone"),
     "account": N_("Pay with your store credit balance"),
     "transfer": N_("We ship once your payment arrives"),
-    "on_delivery": N_("Pay the carrier on delivery"),
+    "on_delivery": N_("Pay when you receive your order"),
 }
 # The labels of the postal code and the region, by their kinds in google-i18n-address.
 ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}

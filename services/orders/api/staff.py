@@ -94,9 +94,10 @@ class DeskEndpoints:
     async def export_orders_to_ship(self, call: Call, query: ShippingExportQuery) -> web.Response:
         """Export the orders to ship as CSV, with their addresses
 
-        The oldest comes first. Pickups are left out, and so are orders that are on hold, need attention, or cannot be
-        shipped now. A file covers at most 1,000 orders. If more follow, the response has the header `Next-Cursor`: send
-        it as `starting_after`. The audit log gets the customers. No order changes.
+        The oldest comes first. Pickups are left out, and so are orders that are on hold, need attention, cannot be
+        shipped now, or are partly shipped with cash on delivery. A file covers at most 1,000 orders. If more follow,
+        the response has the header `Next-Cursor`: send it as `starting_after`. The audit log gets the customers. No
+        order changes.
         """
         rows: list[list[str]] = []
         cursor = query.starting_after

@@ -52,6 +52,9 @@ def _for_carrier(found: FullOrder, restore: Restore) -> list[LineItem]:
     slip = packing_slip_of(found, None, now_ms(), restore)
     if slip.is_shipped or found.order.quote.is_pickup:
         return []
+    # Nobody has recorded what the carrier collects for an earlier parcel, so the amount for this one is unknown.
+    if found.order.is_due_on_delivery and any(line.shipped and line.needs_shipping for line in found.order.lines):
+        return []
     physical = {line.sku for line in found.order.lines if line.needs_shipping}
     return [line for line in slip.lines if line.sku in physical]
 

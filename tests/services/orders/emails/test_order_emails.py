@@ -63,8 +63,8 @@ async def all_tried(store: kvstore.Client, left: int = 0) -> None:
 
 async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
         home, lines = ADDRESS["country"], [{"sku": "cup", "quantity": 1}]
         rate = {
             "countries": [home],
@@ -82,6 +82,10 @@ async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvs
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
         ready = await outbox.next("order-shipped")
         assert (ready.subject.endswith("ready for pickup"), "Gate 7" in ready.text) == (True, True)
+        body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
+        body |= {"contact": {"email": paid.buyer.email}, "payment": {"provider": "cash_on_delivery"}}
+        await paid.did(paid.buyer, "/v1/orders", body)
+        assert "is due at pickup" in (await outbox.next("order-received")).text
 
 
 async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
         order = await paid.did(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
         return await paid.becomes(order, payment_status="paid")
 
-    await sold(pickup)
+    collected = await sold(pickup)
     await paid.did(paid.staff, f"/v1/orders/{(await sold(express))['id']}/hold")
     order = await sold(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
@@ -91,6 +91,21 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
     monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 2)
     response = await paid.shop.orders.get("/v1/shipping-export", params=after, headers=paid.staff.headers)
     assert order["number"] in await response.text()
+
+    monkeypatch.undo()
+    await paid.did(paid.staff, f"/v1/orders/{collected['id']}/shipments", {})
+    page = await staff.open(f"/staff/orders/{collected['id']}")
+    for part in ("#state", "#progress", "#shipment-1", "#story"):
+        assert "Ready for pickup" in page.text(part)
+    assert "carrier" not in page.text("#waits")
+
+    body = {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": IN_BERLIN, "payment": {"provider": "cash_on_delivery"}}
+    order = await paid.becomes(await paid.did(paid.buyer, "/v1/orders", body), state="confirmed")
+    await (await staff.open("/staff/packing")).waits_for(order["number"])
+    assert '"29.90","EUR"' in (await staff.submit("export")).html
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
+    response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
+    assert order["number"] not in await response.text()  # a second label would collect the total again
 
     # Neither another delivery time nor a pickup is ordered unseen.
     rate = {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 9}
