@@ -9,20 +9,21 @@ from rapidfuzz import process
 from rapidfuzz.distance import OSA
 
 _LETTERS_MIN: Final = 3  # a shorter word is one typo away from too many others
+_GROUPS: Final = 2**15  # halves share a group by their hash, because a list for each would need much more memory
 
 
 class Vocabulary:
     """A set of terms, grouped so that a lookup compares a word with only a small part of them. One typo changes the
-    length by at most one, and leaves the first or the last letter as it is.
+    length by at most one, and leaves the first or the last half as it is.
 
     Terms with digits are ignored, because a similar number or SKU is a different product."""
 
     def __init__(self) -> None:
-        self._groups: defaultdict[tuple[int, str, str], set[str]] = defaultdict(set)
+        self._groups: defaultdict[int, list[str]] = defaultdict(list)
 
     def add(self, term: str) -> None:
         for group in _groups_of(term, len(term)):
-            self._groups[group].add(term)
+            self._groups[group].append(term)
 
     def remove(self, term: str) -> None:
         for group in _groups_of(term, len(term)):
@@ -35,5 +36,9 @@ class Vocabulary:
         return {match[0] for match in process.extract(word, terms, scorer=OSA.distance, score_cutoff=1, limit=None)}
 
 
-def _groups_of(word: str, length: int) -> tuple[tuple[int, str, str], ...]:
-    return ((length, word[0], ""), (length, "", word[-1])) if len(word) >= _LETTERS_MIN and word.isalpha() else ()
+def _groups_of(word: str, length: int) -> tuple[int, ...]:
+    """Return the groups of the terms of this length that begin or end like a word."""
+    if len(word) < _LETTERS_MIN or not word.isalpha():
+        return ()
+    half = (length - 1) // 2  # a letter stays between the halves, so that a swap cannot change both
+    return hash((length, word[:half])) % _GROUPS, hash((word[-half:], length)) % _GROUPS

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from typing import Any
 
 import pytest
+from rapidfuzz import process
+from rapidfuzz.distance import OSA
 
 from services.contracts.catalogue.product_lists import Sort
 from services.orders.catalogue.search import index as search_index
 from services.orders.catalogue.search.index import Found, SearchIndex
+from services.orders.catalogue.search.typos import Vocabulary
 from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import Product, Variant
 
@@ -62,6 +66,19 @@ def test_what_people_type(language: str, name: str, finds: str, misses: str) -> 
 
     assert [text for text in finds.split("|") if not is_found_as_typed(text)] == []
     assert [text for text in misses.split("|") if is_found_as_typed(text)] == []
+
+
+def test_a_lookup_finds_all_similar_terms_by_comparing_few(monkeypatch: pytest.MonkeyPatch) -> None:
+    terms = ["".join(letters) for length in (3, 4, 5, 6) for letters in itertools.product("abc", repeat=length)]
+    vocabulary = Vocabulary()
+    for term in (*terms, *(f"k{term}{term}n" for term in terms)):
+        vocabulary.add(term)
+    for word in terms[::17]:
+        assert vocabulary.similar(word) == {term for term in terms if OSA.distance(word, term) <= 1}
+    compared: list[str] = []
+    monkeypatch.setattr(process, "extract", lambda _, terms, **__: compared.extend(terms) or [])
+    vocabulary.similar("kaffeemaschinn")  # 729 terms have its length, and its first and last letter
+    assert len(compared) < 300
 
 
 NAMES = (
