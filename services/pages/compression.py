@@ -5,7 +5,7 @@ The size of a compressed page reveals whether a text that an attacker has put in
 
 - A shared page is compressed once, in segments that have no secrets. Its personal parts stay uncompressed between them.
 - Any other page is compressed only if its address has no parameters, and the browser says that no other site has caused
-  the request. A very large page needs only the first condition, because it would otherwise load too slowly.
+  the request. Large pages are no exception, because an attacker can make a page large with a long address.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from typing import Final
 from aiohttp import web
 
 _ACCEPTS_GZIP: Final = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
-_LARGE_BYTES: Final = 64_000  # such as an order of 250 lines
 _LEVEL: Final = 3  # higher levels cost more CPU time than their few bytes are worth, because each search is a new page
 _GZIP_HEADER: Final = b"\x1f\x8b\x08\0\0\0\0\0\0\xff"  # RFC 1952: deflate, without a name or a time
 _LAST_BLOCK: Final = b"\x03\0"  # RFC 1951: an empty block that ends the stream
@@ -29,10 +28,9 @@ def accepts_gzip(request: web.Request) -> bool:
     return _ACCEPTS_GZIP.search(request.headers.get("Accept-Encoding", "")) is not None
 
 
-def may_compress_secrets(request: web.Request, size_bytes: int) -> bool:
+def may_compress_secrets(request: web.Request) -> bool:
     """Return whether a page may be compressed together with its secrets."""
-    is_own = request.headers.get("Sec-Fetch-Site") in ("same-origin", "none")
-    return not request.query_string and (is_own or size_bytes > _LARGE_BYTES)
+    return not request.query_string and request.headers.get("Sec-Fetch-Site") in ("same-origin", "none")
 
 
 def segment(data: bytes, *, is_secret: bool = False) -> bytes:

@@ -145,7 +145,7 @@ class View:
 
     def response(self, visit: Visit, status: int = 200) -> web.Response:
         body = self.html(visit)
-        is_gzip = accepts_gzip(visit.request) and may_compress_secrets(visit.request, len(body))
+        is_gzip = accepts_gzip(visit.request) and may_compress_secrets(visit.request)
         return _html_response(gzipped(body) if is_gzip else body, is_gzip, status)
 
 

@@ -14,9 +14,10 @@ from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) -> None:
     """A page repeats its address. If it were compressed, its size would tell whether the address has a secret of it."""
     customer = await pages.customer()
-    await customer.request("GET", URL(f"{customer.url.origin()}/cart?q={chr(39) * 8000}", encoded=True))
-    assert len(customer.html) > 64_000
-    assert "Content-Encoding" not in (customer.headers or {})
+    for start in ("/cart?q=", "/"):
+        await customer.request("GET", URL(f"{customer.url.origin()}{start}{chr(39) * 8000}", encoded=True))
+        assert len(customer.html) > 64_000
+        assert "Content-Encoding" not in (customer.headers or {})
 
 
 async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
