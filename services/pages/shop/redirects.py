@@ -54,7 +54,7 @@ async def to_page(visit: Visit) -> NoReturn:
 
 
 async def to_all_products(visit: Visit) -> NoReturn:
-    raise Moved("/")
+    raise Moved("/products")
 
 
 def _slug(visit: Visit) -> str:
