@@ -46,6 +46,7 @@ _REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|stron
 # In clean HTML, "<" and ">" stand only around tags, or inside the quotes of an attribute.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
 _MARKUP: Final = re.compile(rf"</(?:h1|span|{'|'.join(_INLINE | _BLOCKS)})\s*>|<(?:p|br|hr)\s*/?>", re.IGNORECASE)
+_LINE_TAG: Final = re.compile(r"<(?:p|div|br|li|tr)>")
 
 
 def is_html(text: str) -> bool:
@@ -59,6 +60,11 @@ def clean_html(text: str, pointer: str = "/description") -> str:
     if len(_START_TAG.findall(text)) > _TAGS_MAX:
         raise field_problem(pointer, "invalid_value", f"A text may have at most {_TAGS_MAX} HTML tags")
     return _UNPRINTABLE.sub("", _CLEANER.clean(_REOPENED.sub(r"<\1><span", text))).strip()
+
+
+def with_line_breaks(clean: str) -> str:
+    """Return clean HTML that keeps its lines if no tag divides it, such as an address with only a link added."""
+    return clean if _LINE_TAG.search(clean) else clean.replace("\n", "<br>")
 
 
 def plain_text(clean: str) -> str:

@@ -19,7 +19,7 @@ from PIL import Image
 import kvstore
 from services.contracts import credit
 from services.contracts.catalogue.compliance import EuDuties
-from services.contracts.catalogue.descriptions import clean_html, is_html
+from services.contracts.catalogue.descriptions import clean_html, is_html, plain_text
 from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
@@ -239,7 +239,7 @@ class ShopApi:
         is_legal, has_markup = name in tuple(TextName), is_html(body.text)
         if not (is_legal or body.title):
             raise unusable_value("/title", "required", "A page needs a title")
-        text = clean_html(body.text, "/text") if has_markup else body.text
+        text = _sanitised(body.text) if has_markup else body.text
         new = StoredText(text, "" if is_legal else body.title or "", has_markup)
         revision = await self._change_text(call, name, language, new)
         return json_response(encode(TextBody(language, *astuple(new))), headers={"ETag": etag(revision)})
@@ -397,6 +397,15 @@ class ShopApi:
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), listed]
 
         return (await self._audit.update(call.staff, key, plan))[1]
+
+
+def _sanitised(text: str) -> str:
+    """Return the clean HTML of a page. Raises `Problem` if the result breaks a limit, because closing and reopening
+    tags makes it grow, and both the pages and the editor pass it through the same checks again."""
+    clean = clean_html(text, "/text")
+    if len(clean) > TEXT_CHARS_MAX or not plain_text(clean_html(clean, "/text")):
+        raise unusable_value("/text", "invalid_value", f"The sanitised text must have 1 to {TEXT_CHARS_MAX} characters")
+    return clean
 
 
 def _taxes_all(tables: StoredTables) -> bool:

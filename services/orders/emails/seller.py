@@ -7,6 +7,7 @@ import time
 from typing import Final, NamedTuple
 
 import kvstore
+from services.contracts.catalogue.descriptions import with_line_breaks
 from services.contracts.invoices import Invoicing
 from services.contracts.shop import FRESH_S, TextBody, TextName
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
@@ -50,4 +51,5 @@ class KnownPapers:
 def _attachment(name: TextName, body: TextBody) -> Attachment:
     if not body.is_html:
         return Attachment(f"{name}.txt", body.text)
-    return Attachment(f"{name}.html", f'<!doctype html><html lang="{body.language}"><meta charset="utf-8">{body.text}')
+    head = f'<!doctype html><html lang="{body.language}"><meta charset="utf-8">'
+    return Attachment(f"{name}.html", head + with_line_breaks(body.text))

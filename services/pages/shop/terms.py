@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 from markupsafe import Markup
 
-from services.contracts.catalogue.descriptions import clean_html
+from services.contracts.catalogue.descriptions import clean_html, with_line_breaks
 from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName, logo_hash
 from services.pages.rendering import IMAGE_CACHING, View
 from services.pages.routing import Moved, Page
@@ -32,7 +32,7 @@ async def _show(name: str, visit: Visit) -> View:
 @lru_cache(PAGES_MAX)  # the parser is slow for thousands of open tags
 def _cleaned(text: str) -> Markup:
     """Sanitise a text once more, so that a compromised order service cannot put a form into a page."""
-    return Markup(clean_html(text))  # noqa: S704
+    return Markup(with_line_breaks(clean_html(text)))  # noqa: S704
 
 
 async def show_page(visit: Visit) -> View:

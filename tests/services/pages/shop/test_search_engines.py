@@ -169,5 +169,11 @@ async def test_the_owner_adds_a_page_that_old_addresses_lead_to(pages: Pages) ->
     assert "/pages/uber-uns<" in (await guest.open("/sitemaps/pages.xml")).html
     moved = {"/de/pages/uber-uns": "301 /pages/uber-uns", "/policies/refund-policy": "301 /returns", "/pages/no": "404"}
     assert {path: await response_to(guest, path) for path in moved} == moved
+    await admin.open("/staff/setup/uber-uns/en")
+    link = f'<a href="/{"a" * 2000}">'
+    for unusable in ("<span><img src=x></span>", "<p><b>" + "<p>x" * 2501, f"<p>{link}" + "<p>x" * 40):
+        await admin.submit("save", {"text": unusable}, 422)  # sanitised, it is empty, has too many tags, or is too long
+    await admin.submit("save", {"text": "<b>Tea Ltd</b>\n1 High Street\nLondon"})
+    assert len((await guest.open("/pages/uber-uns")).page.select("article br")) == 2
     await (await admin.open("/staff/setup/uber-uns/en")).submit("save", {"text": ""})
     assert admin.page.select("footer a[href='/pages/uber-uns']") == []
