@@ -198,7 +198,9 @@ class Router:
             elif page.changes is not None and request.method == "GET" and _wants_stream(request):
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
-            elif request.method == "POST" and visit.refusal is None:  # a copy without the token must not get a cookie
+            # A copy without the token must not get a cookie. And an update is no double click: page.js sends the
+            # same form again when a quantity goes from 2 to 3 and back.
+            elif request.method == "POST" and visit.refusal is None and visit.text("then") != "update":
                 response = await self._sent.once(visit, partial(self._respond_in_turn, page, visit, stage))
             else:
                 response = await self._respond(page, visit)

@@ -93,6 +93,14 @@ async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pag
     assert gzip.decompress(gzipped(b"abc", [segment(b"a"), segment(b"", is_secret=True), segment(b"bc")])) == b"abc"
 
 
+async def test_a_quantity_can_be_changed_back_before_the_page_has_a_new_key(pages: Pages) -> None:
+    customer = await (await (await pages.customer()).put_into_cart("cup")).open("/cart")
+    fields = customer.fields("update") | {"then": "update"}
+    for quantity in "232":  # page.js drops the response to each click but the last
+        await customer.request("POST", customer.url, data=fields | {"pieces:cup": quantity})
+    assert customer.text("header .count") == "2"
+
+
 async def test_the_summary_of_errors_has_the_focus_and_links_to_each_wrong_field(pages: Pages) -> None:
     guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "city": ""}, 422)
