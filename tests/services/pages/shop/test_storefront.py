@@ -6,9 +6,11 @@ import gzip
 import io
 import itertools
 
+import pytest
 from PIL import Image
 
 from services.contracts.shop import ShopBody
+from services.orders.catalogue.search.index import SearchIndex
 from services.pages.compression import gzipped, segment
 from services.shared.auth.tokens import Role
 from services.shared.colours import contrast, readable, text_on
@@ -25,7 +27,9 @@ async def upload(admin: Visitor, form: str, typed: dict[str, str]) -> None:
     assert admin.status == 200, admin.text()
 
 
-async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(pages: Pages) -> None:
+async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     paid = pages.paid
     mugs = await paid.did(paid.staff, "/v1/categories", {"name": "Mugs"})
     for name in ("Blue mug", "Red mug"):
@@ -46,6 +50,10 @@ async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(pages
     async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.hero img')[0]['src']}") as banner:
         assert (banner.content_type, "immutable" in banner.headers["Cache-Control"]) == ("image/webp", True)
     assert (await admin.request("POST", admin.url, data=stale)).status == 412
+    with monkeypatch.context() as patch:  # as while a process starts, or the products are not for sale
+        patch.setattr(SearchIndex, "for_sale", lambda *_: [])
+        await (await admin.open("/staff/home")).submit("save")
+    assert (await guest.open("/")).text("#featured .name") == "Blue mug A pot"
 
     await guest.open("/products/blue-mug")
     assert (guest.text("#related .name"), guest.text("#offer .badge")) == ("Red mug", "Available to order")
