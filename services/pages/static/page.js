@@ -57,8 +57,12 @@ async function refresh(form, button) {
   }
   if (!page?.getElementById(form.getAttribute("id"))) {
     // The cart is empty now, or the shop is busy or unreachable. An ordinary request shows the right page.
-    return response?.redirected ? location.assign(response.url) : form.requestSubmit(button);
+    // Renewing the session redirects to the same address, and loading that would lose what was typed.
+    const hasMoved = response?.redirected && new URL(response.url).pathname !== location.pathname;
+    return hasMoved ? location.assign(response.url) : form.requestSubmit(button);
   }
+  // An order may be on its way with this idempotency key. With a new one, the next click would place a second order.
+  page.getElementById(form.getAttribute("id")).elements.key.value = body.get("key");
   for (const one of [document, page]) one.getElementById(form.getAttribute("id")).removeAttribute("data-keep");
   page.getElementById("notice")?.classList.add("toast");
   document.getElementById("notice")?.remove();

@@ -225,8 +225,10 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     expect(page.get_by_label("Quantity")).to_be_focused()
     guest.press("Go to checkout")
     guest.type({"Email": "zoe@example.com", "Full name": "Zoé", "Street": "1 rue Cler", "City": "Paris"})
+    key = page.locator("#order [name=key]").input_value()
     page.locator("#order-country").select_option("FR")
     guest.sees("#sums", "Shipping to France")
+    expect(page.locator("#order [name=key]")).to_have_value(key)
     guest.type({"Postal code": "7"})
     journeys.order(guest)
     expect(page.get_by_role("alert")).to_be_focused()
@@ -234,6 +236,11 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     expect(page.locator("#order-postal_code")).to_be_focused()
     page.locator("#order-country").select_option("AT")  # now the page is the response to a form
     guest.sees("#sums", "Shipping to Austria")
+    expect(page.locator("#order-name")).to_have_value("Zoé")
+    # The session is renewed, which redirects to the same address, and then the shop is busy.
+    page.evaluate("() => { window.fetch = async () => ({ redirected: true, url: location.href, text: () => '' }) }")
+    with page.expect_navigation():
+        page.locator("#order-country").select_option("FR")
     expect(page.locator("#order-name")).to_have_value("Zoé")
 
 
