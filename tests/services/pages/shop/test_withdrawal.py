@@ -28,7 +28,7 @@ async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages
     assert "does not look like one of our order numbers" in guest.text()
     assert not (await pages.store.range(prefix=DECLARATIONS)).records
     await guest.submit("withdrawal")
-    assert "Received on" in guest.text("#declaration")
+    assert "Items Entire order Received on" in guest.text("#declaration")
     assert "<b>Ada</b> Order number of Monday" in (await staff.open("/staff/withdrawals")).text()
     await staff.submit(staff.forms().pop())
 
