@@ -33,9 +33,9 @@ async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages
 
     await (await guest.put_into_cart("cup")).open("/checkout")
     await guest.submit("order", {**IN_BERLIN, "email": "ada@example.com", "shipping_method": choices(guest)[1]}, 409)
-    assert "(Express) 12,90 €" in guest.text("#sums")
+    assert "· Express 12,90 €" in guest.text("#sums")
     await (await staff.open("/staff/prices?change=shipping-2")).submit("shipping-2", {"price": "14"})
-    assert "(Express) 14,00 €" in (await guest.submit("order", status=409)).text("#sums")
+    assert "· Express 14,00 €" in (await guest.submit("order", status=409)).text("#sums")
     await (await staff.open("?change=shipping-2")).submit("remove-shipping-2")
     assert "nicht mehr verfügbar" in (await guest.submit("order", status=409)).text("#refusal")
     assert (len(choices(guest)), guest.fields("order")["city"]) == (2, "Berlin")
