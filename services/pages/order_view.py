@@ -134,13 +134,13 @@ async def cancel_order(visit: Visit) -> None:
 
 async def confirm_order(visit: Visit) -> str:
     await visit.command(order_path(visit, "/confirm-email"), {"code": visit.text("code")})
-    visit.say(N_("The order's email is confirmed."))
+    visit.say(N_("Your email address has been confirmed for this order."))
     return visit.request.path
 
 
 async def change_address(visit: Visit) -> None:
     await visit.command(order_path(visit, "/ship-to"), visit.address())
-    visit.say(N_("The delivery address is changed."))
+    visit.say(N_("The delivery address has been updated."))
 
 
 async def request_return(visit: Visit) -> None:

@@ -19,8 +19,8 @@ _ROUNDS_MAX: Final = 4  # requests for one page. Only a filter on stock, or very
 _SORTS: Final = {
     Sort.RELEVANCE: N_("Best match"),
     Sort.NAME: N_("Name"),
-    Sort.PRICE: N_("Lowest price"),
-    Sort.PRICE_DESCENDING: N_("Highest price"),
+    Sort.PRICE: N_("Price, low to high"),
+    Sort.PRICE_DESCENDING: N_("Price, high to low"),
     Sort.NEWEST: N_("Newest"),
 }
 

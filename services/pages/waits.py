@@ -97,9 +97,9 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
             return N_("The payment provider has not responded. We keep asking, and never charge twice."), {}
         case Step.PROCESS_PAYMENT if state is PaymentState.VOIDING:
-            return N_("The payment provider is releasing the money that it holds."), {}
+            return N_("The payment authorisation is being released."), {}
         case Step.PROCESS_PAYMENT:
-            return N_("The payment provider is working on the payment. This usually takes a moment."), {}
+            return N_("The payment is being processed. This usually takes a moment."), {}
         case Step.TRANSFER | Step.PAY if order.is_unreserved:
             return N_("The order is not paid yet, and its goods are not reserved. It is open until %(time)s."), until
         case Step.TRANSFER:
@@ -109,9 +109,9 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.PAY:
             return N_("The order is not paid yet. The goods are reserved until %(time)s."), until
         case Step.CAPTURE if order.captured:
-            return N_("The order is paid only in part. The shop has to settle that before it ships."), {}
+            return N_("The order is only partially paid. This must be resolved before shipping."), {}
         case Step.CAPTURE:
-            return N_("The bank holds the money. The shop has to capture it before it ships."), {}
+            return N_("The payment is authorised and will be captured before shipping."), {}
         case Step.GIVE_ADDRESS:
             return N_("The order needs a delivery address before it can be shipped."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.RESTORED:
@@ -135,18 +135,18 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The order is being prepared for shipment."), {}
         case Step.COLLECT_CASH:
             cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
-            return N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
+            return N_("The carrier will collect %(amount)s on delivery."), cash
         case Step.DELIVER:
             parcel = next(one for one in view.shipments if one.number == turn.number)
             values: dict[str, object] = {"carrier": parcel.carrier, "tracking": parcel.tracking}
             return _ON_ITS_WAY[bool(parcel.carrier), bool(parcel.tracking)], values
         case Step.DECIDE_RETURN:
-            return N_("The shop has to approve or reject a request (return %(number)s)."), {"number": turn.number}
+            return N_("Return %(number)s is awaiting approval."), {"number": turn.number}
         case Step.SEND_GOODS_BACK:
-            return N_("The goods have to be sent back to the shop (return %(number)s)."), {"number": turn.number}
+            return N_("The items of return %(number)s need to be sent back."), {"number": turn.number}
         case Step.SEND_REFUND:
             due = next(one.outstanding for one in view.grants if one.number == turn.number)
-            return N_("The shop has to send %(amount)s back."), {"amount": reader.money(due, order.currency)}
+            return N_("A refund of %(amount)s is pending."), {"amount": reader.money(due, order.currency)}
         case Step.PROCESS_REFUND:
             amount = reader.money(next(one.amount for one in view.refunds if one.number == turn.number), order.currency)
-            return N_("%(amount)s is being sent back through the payment provider."), {"amount": amount}
+            return N_("%(amount)s is being refunded to the original payment method."), {"amount": amount}

@@ -68,7 +68,7 @@ PARTS: Final = {
     "return": N_("Return %(number)s"),
 }
 ORDER_EVENTS: Final = {
-    "order.pending_payment": N_("The order waits for payment"),
+    "order.pending_payment": N_("Awaiting payment"),
     "order.confirmed": N_("The order is confirmed"),
     "order.completed": N_("The order is completed"),
     "order.cancelling": N_("The order is being cancelled"),
@@ -78,8 +78,8 @@ ORDER_EVENTS: Final = {
     "order.lines_lost": N_("Items were lost in transit"),
     "order.invoice_reissued": N_("The invoice was cancelled and issued again"),
     "order.dispute_opened": N_("The payment was disputed at the bank"),
-    "order.dispute_won": N_("The bank decided the dispute for the shop"),
-    "order.dispute_lost": N_("The bank decided the dispute for the customer"),
+    "order.dispute_won": N_("The dispute was decided in the shop's favour"),
+    "order.dispute_lost": N_("The dispute was decided in the customer's favour"),
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
     "order.email_confirmed": N_("The email is confirmed"),
@@ -241,18 +241,18 @@ ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"
 LINE_PROBLEMS: Final = {
     "product_unavailable": N_("This product is no longer for sale. Remove it."),
     "product_changed": N_("This product has changed. Press Update if you still want it."),
-    "mixed_currencies": N_("This product has another currency than the cart. Remove it."),
+    "mixed_currencies": N_("This product is sold in a different currency. Please remove it."),
     "total_too_large": N_("The total is too large for one order. Reduce the quantity."),
-    "too_many_pieces": N_("One order cannot have this many units. Reduce the quantity."),
-    "insufficient_stock": N_("There are not enough units in stock. Reduce the quantity, or remove the product."),
+    "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
+    "insufficient_stock": N_("Not enough stock. Please reduce the quantity or remove the item."),
 }
 
 _UNAVAILABLE: Final = N_("The shop is unavailable at the moment. Try again in a few seconds.")
 _LATER: Final = N_("There were too many attempts. Wait a few minutes, then try again.")
 _OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the error of each field says what is wrong
-_MARKED: Final = N_("Please correct the marked field.")
+_MARKED: Final = N_("Please correct the highlighted field.")
 _CHANGED: Final = N_("Your cart or a price has changed. Check the new total, then order again.")
-_OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try again.")
+_OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
     # of the pages themselves
     "users_unavailable": N_(
@@ -275,20 +275,20 @@ REFUSALS: Final = {
     "outdated_form": _OUTDATED,
     "no_quantity": N_("Choose at least one item."),
     "sku_taken": N_("A product with this SKU already exists."),
-    "handle_taken": N_("Another product has this address."),
+    "handle_taken": N_("Another product already uses this URL handle."),
     "no_variants": N_("A product needs at least one variant. To stop selling it, switch off “For sale”."),
     "product_too_large": N_(
         "The product would be too large. Shorten its description, or use fewer variants or images."
     ),
-    "category_taken": N_("There is a category with this name at this place already."),
-    "category_not_empty": N_("There are categories inside of this one. Move or remove them first."),
+    "category_taken": N_("A category with this name already exists here."),
+    "category_not_empty": N_("This category has subcategories. Move or delete them first."),
     "too_many_categories": N_("There would be too many categories, or too many levels of them."),
     "invalid_link": N_(
         "This link is not complete, is too old, or was replaced. Open the link in the newest email about your order."
         " A new one may take some minutes to come. If that does not help, please contact the shop."
     ),
     "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
-    "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
+    "not_quoted": N_("We have updated your total. Please review it and place your order."),
     "shipping_not_quoted": N_(
         "We have updated the total for your shipping method. Please check it and place your order."
     ),
@@ -314,7 +314,7 @@ REFUSALS: Final = {
     "forbidden": N_("You do not have permission to do this."),
     "malformed_request": N_("The request is not valid. Open the page again."),
     **dict.fromkeys(_OF_FIELDS, _MARKED),
-    "invalid_parameter": N_("The search is not valid. Check what you have typed."),
+    "invalid_parameter": N_("This search is not valid. Please check your entries."),
     "body_too_large": N_("This is too large. An image may have at most 8 MiB, and a file of products 64 MiB."),
     "invalid_file": N_(
         "This is not a product file of Shopify, of WooCommerce, or of this shop. Choose a CSV file whose first row "
@@ -337,20 +337,20 @@ REFUSALS: Final = {
     "wrong_password": N_("Incorrect password."),
     "code_required": N_("Type your password again, and the code from your authenticator app."),
     "wrong_code": N_("The code is wrong, or it was used before. Wait for the next one."),
-    "no_enrolment": N_("This has taken too long. Set the second factor up again."),
+    "no_enrolment": N_("The setup has expired. Set up two-factor authentication again."),
     "own_account": N_("Another admin has to do this."),
     "common_password": N_("This password is too easy to guess. Choose another one."),
     "email_taken": N_("An account with this email already exists."),
-    "account_blocked": N_("This account is blocked. Ask the shop why."),
+    "account_blocked": N_("This account has been suspended. Please contact us."),
     "invalid_mail_token": N_("This link was used or has expired, or it is for another account. Ask for a new one."),
     "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
     "email_not_confirmed": N_("This person must first set a new password with a link from an email."),
     "last_admin": N_("The shop needs at least one admin."),
     "admin_account": N_("This account is an admin. Give it another role first."),
     "product_unavailable": N_("This product is no longer for sale."),
-    "insufficient_stock": N_("There are not enough units in stock."),
-    "too_many_pieces": N_("One order cannot have this many units. Reduce the quantity."),
-    "too_many_lines": N_("The cart is full. Order it, or remove a product."),
+    "insufficient_stock": N_("The requested quantity is not available."),
+    "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
+    "too_many_lines": N_("Your cart is full. Please check out or remove an item."),
     "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
     "unpaid_budget": N_("Cash on delivery is not available for so many goods now. Pay in advance, or order less."),
     "email_not_verified": N_(
@@ -367,7 +367,7 @@ REFUSALS: Final = {
     "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
     "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
-    "unknown_product": N_("There is no such product."),
+    "unknown_product": N_("Product not found."),
     "stock_too_large": N_("The stock cannot be this large."),
     "total_too_large": LINE_PROBLEMS["total_too_large"],
     "cart_empty": N_("Your cart is empty."),
@@ -384,7 +384,7 @@ REFUSALS: Final = {
     "not_paid": N_("These goods are not paid yet."),
     "no_delivery_address": N_("The order has no delivery address. Add one first."),
     "too_many_api_keys": N_("There are too many keys. Revoke one first."),
-    "no_scope": N_("Choose at least one thing that the program may do."),
+    "no_scope": N_("Select at least one permission."),
     "too_many_withdrawals": N_("Please withdraw from the entire order, or send us your withdrawal by email."),
     "too_many_notes": N_("The order cannot have more notes."),
     "amount_not_due": N_(
@@ -392,7 +392,7 @@ REFUSALS: Final = {
         " Then mark the amount that is due."
     ),
     "amount_too_large": N_("The amount is too large."),
-    "outcome_unknown": N_("The shop did not respond in time. It may have done what you asked."),
+    "outcome_unknown": N_("The request timed out, but it may still have been processed."),
     "internal": N_("Something went wrong on our side. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
     **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
@@ -401,7 +401,7 @@ REFUSALS: Final = {
 }
 _FIELD_ERRORS: Final = {
     "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
-    "invalid_percent": N_("Type a number such as 19 or 5.5."),
+    "invalid_percent": N_("Enter a number such as 19 or 5.5."),
     "invalid_countries": N_("Choose the countries from the list."),
     "no_such_product": N_("No product for sale has this name or SKU."),
     "too_many_featured": N_("The list is full. Remove an entry first."),
@@ -411,16 +411,16 @@ _FIELD_ERRORS: Final = {
     "pickup_abroad": N_("Local pickup is only possible in the shop's own country."),
     "period_too_long": N_("Choose a shorter period."),
     "needs_home_tax": N_("First add a tax rate. The shop's own country cannot be for export."),
-    "percent_or_amount": N_("Type either a percent or an amount."),
+    "percent_or_amount": N_("Enter either a percentage or an amount."),
     "ends_too_early": N_("The end must come after the start."),
     "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
     "code_taken": N_("A coupon with this code already exists."),
     "needs_responsible_person": N_("The responsible person must be in the EU."),
-    "invalid_net_quantity": N_("Type a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
+    "invalid_net_quantity": N_("Enter a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
     "needs_tax_id": N_("Enter a VAT ID or a tax number."),
     "invalid_number": N_("Enter a whole number."),
-    "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
-    "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
+    "invalid_amount": N_("Enter an amount such as 12.50, without thousands separators."),
+    "invalid_phone": N_("Enter a phone number with its area code. Start international numbers with +."),
     "invalid_postal_code": N_("Enter a valid postal code for this country."),
     "other_region": N_("This postal code belongs to another state or province. Check both."),
     "invalid_region": N_("Enter a valid region for this country."),
@@ -449,7 +449,7 @@ def refusal_text(refusal: Refusal) -> str:
 def page_text(refusal: Refusal, names: Container[str]) -> str:
     """Return the message at the top of a page whose form has the fields with these names."""
     if refusal.code in _OF_FIELDS and not any(field_of(error) in names for error in refusal.errors):
-        return N_("One of the values is not allowed. Check what you have typed.")
+        return N_("Some details are not valid. Please check your entries.")
     return refusal_text(refusal)
 
 
@@ -469,12 +469,12 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
     if error is None:
         return ""
     if not typed.strip() and "password" not in name and error.code != "percent_or_amount":
-        return N_("Fill in this field.")
+        return N_("This field is required.")
     if refusal.code not in _OF_FIELDS:
         return refusal_text(refusal)
     if name == "email":
         return N_("Enter a valid email address.")
-    return _FIELD_ERRORS.get(error.code, N_("This value is not allowed here."))
+    return _FIELD_ERRORS.get(error.code, N_("Enter a valid value."))
 
 
 def is_refused(refusal: Refusal | None, name: str) -> bool:
@@ -503,11 +503,11 @@ _ADJUSTMENT: Final = N_("This books the amount of a credit note where its money 
 # The name of each kind of document, and the sentence below its sums.
 DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
-    "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No money goes back.")),
+    "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No refund is due.")),
     "credit_note": (N_("Credit note"), N_("This amount is credited to you.")),
     "correction": (N_("Correction"), N_("This cancels the credit note that it refers to.")),
-    "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),
-    "recovery": (N_("Recovery"), N_("This amount had gone back to the customer twice, and has come back.")),
+    "loss": (N_("Loss"), N_("This amount was refunded twice.")),
+    "recovery": (N_("Recovery"), N_("This duplicate refund has been recovered.")),
     "dispute_opened": (N_("Dispute opened"), N_("The customer's bank has taken this amount back. It is not a refund.")),
     "dispute_won": (N_("Dispute won"), N_("The customer's bank has returned this amount to the shop.")),
     "dispute_lost": (N_("Dispute lost"), N_("The bank keeps this amount, which it took when the dispute was opened.")),

@@ -20,6 +20,7 @@ from tests.services.users.test_administration import block, give
 from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
+MAKER = {"name": "Mine", "address": "1 Road, Berlin", "country": "DE", "electronic_address": "a@b.example"}
 # Changes that are not commands. All others are guarded by `idempotency.py`.
 GUARDED_ALONE = {
     "put_product",
@@ -32,6 +33,14 @@ GUARDED_ALONE = {
     "put_shop",
     "put_logo",
     "delete_logo",
+    "put_home",
+    "put_banner",
+    "delete_banner",
+    "put_manufacturer",
+    "delete_manufacturer",
+    "confirm_prices",
+    "put_guarantee_notice",
+    "delete_guarantee_notice",
     "put_text",
     "delete_text",
     "send_test_mail",
@@ -71,6 +80,8 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
     order = await (await shop.order(ada, {"cup": 1})).json()
     of_cup = f"/v1/catalogue/products/{await shop.product_id('cup')}"
     of_category = f"/v1/categories/{await Categories(shop.store).ensure(['Tea'], None)}"
+    reduced = {"name": "A pot", "currency": "EUR", "variants": [{"sku": "pot", "price": 1, "former_price": 2}]}
+    assert (await shop.orders.post("/v1/catalogue/products", json=reduced, headers=admin.once())).status == 201
     whole = {"name": "A cup", "currency": "EUR", "variants": [{"sku": "cup", "price": 0}]}
     sent = await shop.orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=admin.headers)
     of_import = f"/v1/imports/{(await sent.json())['id']}"
@@ -107,6 +118,14 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/shop/owner-mails", json={"email": "ada@example.com"}, headers=mine),
         await orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=mine),
         await orders.delete("/v1/shop/logo", headers=mine),
+        await orders.put("/v1/shop/home", json={"headline": "Mine"}, headers=mine),
+        await orders.put("/v1/shop/banner", data=saved(plain(RED)), headers=mine),
+        await orders.delete("/v1/shop/banner", headers=mine),
+        await orders.put("/v1/catalogue/manufacturer", json=MAKER, headers=mine),
+        await orders.delete("/v1/catalogue/manufacturer", headers=mine),
+        await orders.post("/v1/catalogue/prior-prices", json={"revision": before}, headers=mine),
+        await orders.put("/v1/shop/guarantee-notices/de", data=saved(plain(RED)), headers=mine),
+        await orders.delete("/v1/shop/guarantee-notices/de", headers=mine),
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=mine),
         await orders.delete("/v1/shop/texts/terms/en", headers=mine),
         await orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=mine),

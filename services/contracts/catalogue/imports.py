@@ -87,7 +87,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "renamed": "The shop has this product with the same SKU. It gets the name and the values of the file.",
     "same_options": "Another row has the same options. The SKU is added to tell them apart.",
     "no_price": "The row has no price, so it is not for sale.",
-    "free": "The price is 0, so customers get it for nothing. If that is a mistake, set a price.",
+    "free": "The price is 0, so the product is free. If that is a mistake, set a price.",
     "price_rounded": "The price has more decimals than the currency. Check it.",
     "price_unclear": "The mark in this price may stand before decimals or between thousands. Check the price.",
     "sale_dates": "The shop has no dates for sales. It keeps the price of today until you change it.",

@@ -100,7 +100,7 @@ async def change_profile(visit: Visit) -> None:
 async def change_password(visit: Visit) -> None:
     body = {name: visit.password(name) for name in ("old_password", "new_password")}
     visit.take_session((await visit.users.send("POST", f"{_ME}/password", body)).decoded(SessionBody))
-    visit.say(N_("Your password is changed. Your other devices are signed out."))
+    visit.say(N_("Your password has been changed, and your other devices have been signed out."))
 
 
 async def change_email(visit: Visit) -> None:

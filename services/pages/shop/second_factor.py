@@ -45,7 +45,7 @@ async def begin(visit: Visit) -> web.Response:
 async def confirm(visit: Visit) -> str:
     reply = await visit.users.send("POST", f"{_FACTOR}/confirmation", {"code": visit.text("code")})
     visit.take_session(reply.decoded(SessionBody))
-    visit.say(N_("Your second factor is set up. Your other devices are signed out."))
+    visit.say(N_("Two-factor authentication is on. Your other devices have been signed out."))
     return "/staff"
 
 

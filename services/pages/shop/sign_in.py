@@ -78,13 +78,13 @@ async def sign_out(visit: Visit) -> str:
 
 async def ask_for_link(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
-    visit.say(N_("If this email has an account, an email with a link is on its way."))
+    visit.say(N_("If an account exists for this email address, we have sent it a link."))
 
 
 async def set_password(visit: Visit) -> str:
     body = {"token": visit.text("token"), "password": visit.password()}
     await visit.users.send("POST", "/v1/password-resets/completion", body)
-    visit.say(N_("Your new password is set. Sign in with it."))
+    visit.say(N_("Your password has been reset. You can now sign in."))
     return "/sign-in"
 
 

@@ -28,7 +28,7 @@ async def create(visit: Visit) -> web.Response:
 
 async def revoke(visit: Visit) -> None:
     await visit.command(f"/v1/api-keys/{visit.number('api_key')}/revoke")
-    visit.say(N_("The key is revoked."))
+    visit.say(N_("API key revoked."))
 
 
 PAGES: Final = [Page("/staff/api-keys", show_keys, Who.STAFF, {"create": create, "revoke": revoke})]

@@ -32,7 +32,7 @@ def _category(visit: Visit) -> dict[str, object]:
 
 async def add(visit: Visit) -> str:
     await visit.command("/v1/categories", _category(visit))
-    visit.say(N_("The category is added."))
+    visit.say(N_("Category added."))
     return _ADDRESS
 
 
@@ -44,7 +44,7 @@ async def save(visit: Visit) -> str:
 
 async def remove(visit: Visit) -> str:
     await visit.orders.send("DELETE", f"/v1/categories/{visit.number('category')}")
-    visit.say(N_("The category is removed."))
+    visit.say(N_("Category deleted."))
     return _ADDRESS
 
 

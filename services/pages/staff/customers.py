@@ -83,7 +83,7 @@ async def change_role(visit: Visit) -> None:
     reply = await visit.users.send(
         "PUT", _path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
     )
-    _say(visit, reply, N_("The role is changed."))
+    _say(visit, reply, N_("Role updated."))
 
 
 async def reset_second_factor(visit: Visit) -> None:

@@ -190,7 +190,7 @@ async def refund(visit: Visit) -> None:
 
 async def ship(visit: Visit) -> None:
     await visit.command(order_path(visit, "/shipments"), {"lines": visit.quantities(), **tracking_of(visit)})
-    visit.say(N_("The parcel is shipped."))
+    visit.say(N_("Marked as shipped."))
 
 
 async def hold(visit: Visit) -> None:
@@ -215,7 +215,7 @@ async def unblock_email(visit: Visit) -> None:
 
 async def change_tracking(visit: Visit) -> None:
     await visit.command(_part(visit, "shipments", "tracking"), tracking_of(visit))
-    visit.say(N_("The tracking is saved."))
+    visit.say(N_("Tracking information saved."))
 
 
 async def deliver(visit: Visit) -> None:
@@ -298,7 +298,7 @@ async def attend(visit: Visit) -> None:
 
 async def add_note(visit: Visit) -> None:
     await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")}, for_any_version=True)
-    visit.say(N_("The note is saved."))
+    visit.say(N_("Note saved."))
 
 
 _ACTIONS: Final[dict[str, Action]] = {

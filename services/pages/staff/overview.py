@@ -119,7 +119,7 @@ async def _try_job(visit: Visit, state: str, verb: str) -> None:
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
     await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)
-    visit.say(N_("A worker tries the job now."))
+    visit.say(N_("The job is being retried."))
 
 
 async def retry_job(visit: Visit) -> None:

@@ -45,7 +45,7 @@ def tracking_of(visit: Visit) -> dict[str, str | None]:
 
 async def ship_all(visit: Visit) -> None:
     await visit.command(f"/v1/orders/{visit.number('order')}/shipments", tracking_of(visit))
-    visit.say(N_("The parcel is shipped."))
+    visit.say(N_("Marked as shipped."))
 
 
 async def show_slips(visit: Visit) -> View:

@@ -147,7 +147,7 @@ async def create_coupon(visit: Visit) -> str:
         await visit.orders.send("PUT", f"/v1/coupons/{code}", _coupon(visit), headers={"If-None-Match": "*"})
     except Refusal as refusal:
         raise wrong_field("code", "code_taken") if refusal.code == "precondition_failed" else refusal from None
-    visit.say(N_("The coupon is created."))
+    visit.say(N_("Coupon created."))
     return f"/staff/coupons/{code.upper()}"
 
 

@@ -162,7 +162,7 @@ async def save(visit: Visit) -> str:
     except Refusal as refusal:
         raise form.marked(refusal) from None
     product_id = reply.decoded(ProductBody).id
-    visit.say(N_("The product is created.") if is_new else N_("Your changes have been saved."))
+    visit.say(N_("Product created.") if is_new else N_("Your changes have been saved."))
     if any(not row.variant.is_counted for row in changed):
         visit.say(N_("Saved. The quantity does not limit sales until you turn on “Track quantity”."))
     try:

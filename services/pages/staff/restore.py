@@ -33,7 +33,7 @@ async def show_restore(visit: Visit) -> View:
 
 async def record_parcel(visit: Visit) -> None:
     await visit.command(f"/v1/orders/{visit.number('order')}/shipments", {"has_left": True, **tracking_of(visit)})
-    visit.say(N_("The parcel is shipped."))
+    visit.say(N_("Marked as shipped."))
 
 
 async def confirm(visit: Visit) -> str:

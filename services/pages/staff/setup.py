@@ -60,7 +60,7 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
         Step("email", N_("Email"), "/staff/setup#step-email", has_email),
-        Step("owner", N_("Emails to the owner"), "/staff/setup#step-owner", setup.has_owner_email),
+        Step("owner", N_("Owner notifications"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )
     return setup, {step.name: step for step in (*steps, *(_eu_steps(setup.eu) if setup.eu else ()))}
@@ -111,7 +111,7 @@ async def send_test_email(visit: Visit) -> str:
     body = {"email": visit.text("email"), "language": visit.reader.language}
     if (await visit.orders.send("POST", f"{_SHOP}/test-mail", body)).decoded(TestMailBody).failure:
         return "/staff/setup#step-email"
-    visit.say(N_("The test email is sent. Check that it arrives."))
+    visit.say(N_("Test email sent. Please check your inbox."))
     return "/staff/setup"
 
 

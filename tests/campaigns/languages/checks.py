@@ -117,7 +117,7 @@ def fill(page: Page, values: dict[str, str]) -> None:
 def set_up(owner: Reader, sale: Sale, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
-    owner.type({"Name of the shop": sale.own_text})
+    owner.type({"Shop name": sale.own_text})
     owner.press("Save")
     owner.press("Import a file")
     products.write_text(f"Handle,Title,Variant SKU,Variant Price\n1,{sale.own_text},1,39.00\n", encoding="utf-8")
@@ -125,9 +125,9 @@ def set_up(owner: Reader, sale: Sale, products: Path) -> None:
     page.get_by_label("Currency of the prices").select_option(sale.currency)
     owner.press("Import")
     owner.press("Tax and shipping")
-    page.get_by_label("The shop's own country").select_option(sale.country)
+    page.get_by_label("Shop country").select_option(sale.country)
     owner.press("Save")
-    owner.save("Add shipping costs", {"Price": "4.90", "Currency": sale.currency})
+    owner.save("Add shipping rate", {"Price": "4.90", "Currency": sale.currency})
     owner.save("Add a tax rate", {"Rate in percent": "19"})
     owner.press("Invoices")
     owner.unfold("Seller's details")
@@ -220,7 +220,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         for address in ("/account", "/account/addresses", "/account/data", "/recovery"):
             customer.open(address)
         fill(phone, {"email": BUYER})
-        customer.press("Send the link")
+        customer.press("Send link")
         for email in emails(4):
             attached = " ".join(str(one.get_filename()) for one in email.iter_attachments())
             customer.read(f"{email['Subject']} {attached} {text_of(email)} {text_of(email, 'html')}", email["Subject"])

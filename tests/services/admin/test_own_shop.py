@@ -144,7 +144,7 @@ def sign_in(owner: Reader, password: str) -> None:
 def set_up(owner: Reader, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
-    owner.type({"Name of the shop": "Tea & Linen"})
+    owner.type({"Shop name": "Tea & Linen"})
     page.get_by_label("Logo").set_input_files(ROOT / "docs" / "cup.webp")
     owner.press("Save")
 
@@ -152,12 +152,12 @@ def set_up(owner: Reader, products: Path) -> None:
     page.get_by_label("CSV file").set_input_files(products)
     page.get_by_label("Currency of the prices").select_option("EUR")
     owner.press("Import")
-    expect(page.get_by_role("heading", name="The import is done")).to_be_visible()
+    expect(page.get_by_role("heading", name="Import complete")).to_be_visible()
 
     owner.press("Tax and shipping")
-    page.get_by_label("The shop's own country").select_option("DE")
+    page.get_by_label("Shop country").select_option("DE")
     owner.press("Save")
-    owner.save("Add shipping costs", {"Price": "4.90"})
+    owner.save("Add shipping rate", {"Price": "4.90"})
     owner.save("Add a tax rate", {"Rate in percent": "19"})
 
     owner.press("Invoices")
@@ -197,7 +197,7 @@ def ship(owner: Reader) -> None:
     owner.look()
     owner.page.locator("main a[href^='/staff/orders/']").first.click()
     owner.save("Mark as paid", {"Number of the bank statement": "1"}, "Mark as paid")
-    owner.sees("#waits", "packed and shipped")
+    owner.sees("#waits", "prepared for shipment")
     owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
     owner.look()
 
@@ -234,7 +234,7 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
 def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
     public = {"SHOP_URL": "https://lamps.example"}
     for provider in PROVIDERS:
-        with pytest.raises(kvstore.StartupError, match="for nothing"):
+        with pytest.raises(kvstore.StartupError, match="the product is free"):
             check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
     with pytest.raises(CannotServe, match="There is no provider sandbox"):
         check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})

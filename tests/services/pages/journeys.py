@@ -165,7 +165,7 @@ def open_order(staff: Person, customer: Person) -> None:
 
 
 def ship(staff: Person) -> None:
-    staff.sees("#waits", "have to be packed and shipped")
+    staff.sees("#waits", "being prepared for shipment")
     staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.unfold("Ship"))
     staff.press("Mark as shipped")
 

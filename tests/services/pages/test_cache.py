@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 from yarl import URL
 
+from demo.seed.prices import TABLES
 from services.contracts.shop import logo_hash
 from services.pages import app, rendering, shared_pages
 from services.pages.shop import redirects
@@ -84,9 +85,13 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     form.add_field("banner", saved(plain(RED)), filename="banner.png")
     banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
     category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
+    headers = (await shop.admin()).headers
+    assert (await shop.orders.put("/v1/price-tables", json=TABLES, headers=headers)).ok  # a shop in the EU
+    assert (await shop.orders.put("/v1/shop/guarantee-notices/de", data=saved(plain(RED)), headers=headers)).ok
     await (await admin.open("/staff/setup/about/en")).submit("save", {"title": "About us", "text": "We sell tea."})
     values = {
         "name": "about",
+        "language": "de",
         "handle": "a-cup",
         "sku": "cup",
         "image": image,

@@ -68,7 +68,8 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
 async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compliance, "_CONFIRMED_AT_ONCE", 1)
     await imported(pages.store, SHOPIFY)
-    admin, guest = await admin_of(pages, {**TABLES, "home": "CH", "export_countries": []}), await pages.guest()
+    swiss = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
+    admin, guest = await admin_of(pages, swiss), await pages.guest()
     assert "fapiao" in admin.text("#limits")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
     admin = await admin_of(pages, TABLES)

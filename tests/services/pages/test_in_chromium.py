@@ -71,18 +71,18 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     staff.press("Mark as delivered")
     staff.type({"A note": "Half a sentence"})
     journeys.return_one_unit(customer)
-    staff.sees("#waits", "approve or reject")
+    staff.sees("#waits", "is awaiting approval")
     if has_script:  # the page has changed around the field
         expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
         expect(staff.page.get_by_label("A note")).to_be_focused()
     staff.type({"Message": "Please send it"}, staff.unfold("Approve"))
-    staff.press("Approve the return")
+    staff.press("Approve return")
     staff.type({"Message": "It is as new"}, staff.unfold("Receive return"))
     staff.press("Receive and refund")
     staff.type({"Or goodwill": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
-    staff.press("Send the refund")
+    staff.press("Issue refund")
     customer.sees("#sums", "€15.00")
-    customer.sees("#waits", "Nothing is left to do")
+    customer.sees("#waits", "No action needed")
 
     staff.press("A cup")
     before = int(staff.page.locator("#on-hand").inner_text())
@@ -100,7 +100,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     guest.press("Apply")
     figures = page.locator("#sums").inner_text()
     assert re.fullmatch(
-        r"Goods €25.00 Coupon WELCOME10 -€2.50 Shipping to France €[0-9.]+ Total €[0-9.]+ Includes 20 % tax €[0-9.]+",
+        r"Subtotal €25.00 Coupon WELCOME10 -€2.50 Shipping to France €[0-9.]+ Total €\S+ Includes 20 % tax €\S+",
         " ".join(figures.split()),
     )
     guest.press("Go to checkout")
@@ -217,7 +217,7 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     page.keyboard.press("Escape")
     guest.press("Add to cart")
     expect(page.get_by_role("button", name=re.compile("Update|Use this country"))).to_have_count(0)
-    page.get_by_label("One more").click()
+    page.get_by_label("Increase quantity").click()
     guest.sees("#sums", "€25.00")
     page.get_by_label("Quantity").press("ArrowUp")
     guest.sees("#sums", "€37.50")

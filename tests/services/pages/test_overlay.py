@@ -99,7 +99,7 @@ async def test_blocks_beside_the_price_and_the_buttons(pages: Pages, tmp_path: P
 
     files = filled("shop/product.html", beside_price="Only {{ variant.sku }}", beside_cart_button="Free returns")
     files |= filled("shop/checkout.html", beside_order_button="Pay {{ cart.total }} safely")
-    check_folder(folder := write(tmp_path, files))
+    check_folder(folder := write(tmp_path / "overlay", files))
     await pages.serve(overlay=Overlay(folder))
     customer = await pages.customer()
     assert re.search("Only cup.*Free returns", (await customer.open("/products/cup")).text())

@@ -49,7 +49,7 @@ async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Page
     await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
     assert (ada.fields("order").items() >= ADDRESS.items(), PASSWORD in ada.html) == (True, False)
     assert await pages.paid.stock_of("cup") == (10, 0, 0)  # nothing was ordered yet
-    assert "Your order is placed" in (await ada.submit("order")).text()
+    assert "Your order has been placed" in (await ada.submit("order")).text()
 
 
 async def test_a_form_comes_back_after_its_session_was_ended_on_another_device(pages: Pages) -> None:

@@ -583,6 +583,20 @@ async def an_event_too_many(it: Damaged) -> str:
     return it.order("placed")
 
 
+def _withdrawal(state: str) -> list[dict[str, object]]:
+    return [{"number": 1, "state": state, "source": "customer", "received_ms": 1, "name": ""}]
+
+
+@damage("withdrawal_history")
+async def a_withdrawal_without_an_event(it: Damaged) -> str:
+    return await it.set(it.order("placed"), withdrawals=_withdrawal("unconfirmed"))
+
+
+@damage("withdrawal_applied")
+async def withdrawn_units_that_are_still_to_ship(it: Damaged) -> str:
+    return await it.set(it.order("placed"), withdrawals=_withdrawal("applied"))
+
+
 @damage("order_history")
 async def a_state_without_an_event(it: Damaged) -> str:
     return await it.set(it.order("placed"), state="confirmed")

@@ -10,7 +10,7 @@ from tests.services.pages.visitor import ADDRESS
 async def test_cart_checkout_and_order_show_the_same_figures_for_an_address_abroad(pages: Pages) -> None:
     await load_prices(pages.store)
     customer = await (await pages.customer()).put_into_cart("cup", 2)
-    assert customer.text("#sums") == "Goods €25.00 Shipping to Germany €4.90 Total €29.90 Includes 19 % tax €4.77"
+    assert customer.text("#sums") == "Subtotal €25.00 Shipping to Germany €4.90 Total €29.90 Includes 19 % tax €4.77"
     await customer.submit("update", {"coupon": "no such code"}, 422)
     assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["coupon"]
     await customer.submit("update", {"coupon": "welcome10"})

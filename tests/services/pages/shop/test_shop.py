@@ -24,7 +24,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.put_into_cart("cup", 2)
     await guest.put_into_cart("CUP", 1)
     await guest.put_into_cart("pot", 6)
-    assert "not enough units in stock" in guest.text()
+    assert "quantity is not available" in guest.text()
     assert not guest.page.select("[value=checkout]")
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
     await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
@@ -38,7 +38,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.waits_for("The bank declined the card")
     assert "Action required" in guest.text("#waits")
     await guest.submit("pay", {"way": "sandbox:tok_ok"})
-    await guest.waits_for("have to be packed and shipped", "#waits")
+    await guest.waits_for("being prepared for shipment", "#waits")
     assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
     await guest.submit("cancel", {"reason": ""})
     await guest.waits_for("Cancelled", "#state")
@@ -111,14 +111,14 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     assert guest.status == 303
     assert 3600 < max(len(cookie.OutputString()) for cookie in jar) < 4096
     await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)
-    assert (guest.status, guest.text("[role=alert]")) == (409, "The cart is full. Order it, or remove a product.")
+    assert (guest.status, guest.text("[role=alert]")) == (409, "Your cart is full. Please check out or remove an item.")
 
     other = await (await pages.guest()).put_into_cart("cup")
     other.session.cookie_jar.clear(lambda cookie: cookie.key != "shop")
-    assert "Some products could not stay in your cart" in (await other.open("/cart")).html
+    assert "Some items are no longer available" in (await other.open("/cart")).html
 
     await guest.sign_in("ada@example.com")
-    assert "Some products could not stay in your cart" in guest.html
+    assert "Some items are no longer available" in guest.html
     assert {cookie.key for cookie in jar} == {"shop", "queue"}
     await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS[:-1]})
     assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))

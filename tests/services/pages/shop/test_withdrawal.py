@@ -23,7 +23,7 @@ async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages
     order = (await ordered(pages.paid, payment=CARD))["order"]
     typed = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
     await (await guest.open("/withdraw")).submit("withdrawal", typed, 422)
-    assert "This is not an email address" in guest.text()
+    assert "Enter a valid email address" in guest.text()
     await guest.submit("withdrawal", {"email": "ada@example.com"})
     assert "does not look like one of our order numbers" in guest.text()
     assert not (await pages.store.range(prefix=DECLARATIONS)).records

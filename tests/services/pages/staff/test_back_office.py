@@ -31,9 +31,9 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
     await staff.submit("address", ADDRESS)
     await staff.submit("capture")
-    await staff.waits_for("have to be packed and shipped")
+    await staff.waits_for("being prepared for shipment")
     await staff.submit("cancel-lines", {"reason": "broken"}, 422)
-    assert "Choose at least one unit" in staff.text("[role=alert]")
+    assert "Choose at least one item" in staff.text("[role=alert]")
     assert staff.page.select("details[open] #cancel-lines")
     await staff.submit("cancel-lines", {"pieces:pot": 1})
 
@@ -55,7 +55,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5"})
     await staff.waits_for("Total €90.00 Paid €90.00 Refunds granted €55.00 Refunded €55.00", "#sums")
-    assert "Nothing is left to do" in staff.text("#waits")
+    assert "No action needed" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
     await staff.open("/staff")
     assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
@@ -92,7 +92,7 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     assert "Be kind" not in (await customer.open()).html
     await staff.open("/staff")
     # If a webhook told of the failure, the refund's own job still waits for its next attempt, and ends with that.
-    await staff.waits_for("Nothing has gone wrong")
+    await staff.waits_for("No problems to report")
 
     number = customer.text("h1").split()[-1]
     for search, is_found in {
@@ -102,7 +102,7 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
         "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
     }.items():  # fmt: skip
         assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
-    assert "The search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
+    assert "This search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
 
 
 async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
@@ -120,7 +120,7 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
 
     await paid.stop_workers()
     await paid.paid(stuck)
-    assert "working on the payment" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
+    assert "payment is being processed" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
     monkeypatch.setattr(overview, "_LATE", timedelta(0))
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 
@@ -147,7 +147,7 @@ async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again
     await (await staff.open("/staff")).waits_for("Jobs that wait for a person: 2", "#attention")
     for service in ("users", "orders"):
         await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
-        assert "A worker tries the job now" in staff.text()
+        assert "The job is being retried" in staff.text()
 
 
 async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkey
     cup = (await admin.open("/staff/variant?sku=cup")).url.name
     assert "→ 1" in (await admin.open(f"/staff/audit?about=products/{cup}")).text("#entries")
     assert "adjust_stock" not in await actions("of=users")
-    assert "The search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
+    assert "This search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
 
 
 async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     await upload(staff, "PK")
     assert "This is not a product file" in staff.text("[role=alert]")
     await upload(staff, WOOCOMMERCE, dry_run="yes")
-    await staff.waits_for("The file is checked")
+    await staff.waits_for("Check complete")
     assert "Rows: 5 of 8. Refused: 3." in staff.text("#counts")
     assert "Row 5: Set" in staff.text("#remarks")
     assert (await (await pages.guest()).open("/products/sale")).status == 404
@@ -42,7 +42,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     await staff.submit("stop")
     await staff.submit("start")
     pages.paid.start_worker()
-    await staff.waits_for("The import is done")
+    await staff.waits_for("Import complete")
     assert "4 new" in staff.text("#counts")
     assert "Refresh" not in (staff.headers or {})
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
@@ -51,7 +51,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     assert "cap-co,Cap & Co," in staff.html
 
     await upload(await staff.open("/staff/import"), "SKU,Stock\nsale,2\n", dry_run="yes")
-    await staff.waits_for("The file is checked")
+    await staff.waits_for("Check complete")
     assert "7 → 2" in staff.text("#changes")
     assert "can buy: 1 of 1" in staff.text("#survey")
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
@@ -65,7 +65,7 @@ async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, mo
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
         assert "products.zip" in response.headers["Content-Disposition"]
         await upload(staff, await response.read(), dry_run="yes")
-    await staff.waits_for("The file is checked")
+    await staff.waits_for("Check complete")
     assert "Refused: 0. Products: 0 new, 0 changed" in staff.text("#counts")
 
 

@@ -24,7 +24,7 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     await staff.submit("add-tax", {"countries": "FR"})
     await staff.submit("add-tax", {"rate": "19"}, 422)
     assert "the same start already" in staff.text("#add-tax")
-    assert staff.text("#refusal strong") == "Please correct the marked field."
+    assert staff.text("#refusal strong") == "Please correct the highlighted field."
     await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
     await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
     assert staff.text("#without-rate").endswith(": Finland")
@@ -38,12 +38,12 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     assert await total() == 2110  # (12.50 + 7.50) × 1.055
 
     await (await staff.open("/staff/coupons")).submit("create", {"code": "spring"}, 422)
-    assert "either a percent or an amount" in staff.text("#create")
+    assert "either a percentage or an amount" in staff.text("#create")
     await staff.submit("create", {"amount": "10", "currency": "eur", "ends_at": "2999-06-01T12:30", "limit": 3})
     assert await total(coupon="SPRING") == 1055
     assert staff.fields("save")["ends_at"] == "2999-06-01T12:30"
     await staff.submit("save", {"is_active": None})
     assert await total(coupon="SPRING") == 2110
     await (await staff.open("/staff/coupons")).submit("create", {"code": "Spring", "percent": 5}, 422)
-    assert "exists already" in staff.text("#create")
+    assert "already exists" in staff.text("#create")
     assert "0 / 3" in staff.text("#coupons")

@@ -54,7 +54,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     await staff.submit("save", {"then": f"earlier:{second}", f"alt-{second}": "From above", "former_price": "2000"})
     assert staff.fields("save")["tags"] == "blue, glass"
     await guest.open("/products/a-vase")
-    assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Former price ¥2,000 Only 5 left Tall"
+    assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Regular price ¥2,000 Only 5 left Tall"
     assert guest.page.select("img")[0]["alt"] == "From above"
     await follow(guest, "#gallery li:last-child a")
     async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as image:
@@ -81,7 +81,7 @@ async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pag
     theirs = {f"price{small}": "15.00", f"is_active{medium}": None, "brand": "Kiln", f"price{medium}": "12.00"}
     await staff.submit("save", theirs)
     assert (await staff.request("POST", staff.url, data=mine)).status == 412
-    assert "The change of the stock is saved" in staff.html
+    assert "Inventory adjustment saved" in staff.html
     saved = (await staff.submit("save")).fields("save")
     assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
 
@@ -105,7 +105,9 @@ async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: P
     await staff.submit("save", {**typed, f"remove{gone}": "on"})
 
     await guest.open("/products/shirt")
-    assert guest.text("#offer, .option li") == "€10.00 In stock S M Red Blue (Only in another combination)"
+    assert (
+        guest.text("#offer, .option li") == "€10.00 Available to order S M Red Blue (Unavailable in this combination)"
+    )
     await follow(guest, ".option a", "Blue")
     assert (guest.text("#offer, .option strong"), guest.forms()) == ("€10.00 Sold out M Blue", set())
     await follow(guest, ".option a", "Red")
