@@ -145,7 +145,7 @@ def set_up(owner: Reader, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
     owner.type({"Shop name": "Tea & Linen"})
-    page.get_by_label("Logo").set_input_files(ROOT / "docs" / "cup.webp")
+    page.get_by_label("Logo (optional)").set_input_files(ROOT / "docs" / "cup.webp")
     owner.press("Save")
 
     owner.press("Import a file")
@@ -157,7 +157,7 @@ def set_up(owner: Reader, products: Path) -> None:
     owner.press("Tax and shipping")
     page.get_by_label("Shop country").select_option("DE")
     owner.press("Save")
-    owner.save("Add shipping rate", {"Price": "4.90"})
+    owner.save("Add shipping rate", {"Price": "4.90", "Longest delivery time": "4"})
     owner.save("Add a tax rate", {"Rate in percent": "19"})
 
     owner.press("Invoices")
@@ -172,6 +172,18 @@ def set_up(owner: Reader, products: Path) -> None:
         owner.press(title)
         owner.type({"Text": f"Our text: {title}"})
         owner.press("Publish")
+
+    owner.press("Manufacturers")
+    for brand in page.locator("#manufacturers a").all_inner_texts():
+        owner.press(brand)
+        maker = {"name": "Linen Ltd", "electronic_address": "linen@example.com", "address": "Am Markt 2, 10115 Berlin"}
+        for name, value in maker.items():
+            page.locator(f"[name={name}]").fill(value)
+        page.locator("[name=country]").select_option("DE")
+        owner.press("Save")
+    page.get_by_label("Image").set_input_files(ROOT / "docs" / "cup.webp")
+    owner.press("Save")
+    owner.press("Setup")
     expect(page.locator("#all-done")).to_have_text("All steps are done.")
 
 
@@ -234,7 +246,7 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
 def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
     public = {"SHOP_URL": "https://lamps.example"}
     for provider in PROVIDERS:
-        with pytest.raises(kvstore.StartupError, match="the product is free"):
+        with pytest.raises(kvstore.StartupError, match="for nothing"):
             check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
     with pytest.raises(CannotServe, match="There is no provider sandbox"):
         check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})

@@ -24,7 +24,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.put_into_cart("cup", 2)
     await guest.put_into_cart("CUP", 1)
     await guest.put_into_cart("pot", 6)
-    assert "quantity is not available" in guest.text()
+    assert "Not enough stock" in guest.text()
     assert not guest.page.select("[value=checkout]")
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
     await guest.submit("update", {"then": "checkout", "pieces:cup": 3})

@@ -144,7 +144,7 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
 async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again(pages: Pages) -> None:
     staff = await pages.staff()
     await pages.store.txn(success=[jobs.put(service, "unknown", "password-reset/1/ab_c") for service in Service])
-    await (await staff.open("/staff")).waits_for("Jobs that wait for a person: 2", "#attention")
+    await (await staff.open("/staff")).waits_for("Failed jobs: 2", "#attention")
     for service in ("users", "orders"):
         await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
         assert "The job is being retried" in staff.text()
@@ -189,7 +189,7 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
         assert "statement 7" in staff.text("#payment-1")
         await staff.submit("cancel", {"reason": "sold out"})
-        await staff.waits_for("The shop has to send €25.00 back", "#waits")
+        await staff.waits_for("A refund of €25.00 is pending", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
         await paid.becomes(order, state="cancelled", refunded=2500)
         await staff.submit("mark-failed-1", {"note": "the account is closed"})

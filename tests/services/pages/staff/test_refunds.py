@@ -22,7 +22,7 @@ async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages)
     await pages.paid.fail_refund()
     for visitor in (staff, customer):
         await visitor.waits_for("Refunds granted €5.00 Refunded €0.00 Still to be refunded €5.00", "#sums")
-        assert "The shop has to send €5.00 back" in visitor.text("#waits")
+        assert "A refund of €5.00 is pending" in visitor.text("#waits")
     assert {"retry-refund-1", "pay-as-credit-1", "settle-1", "withdraw-1"} <= staff.forms()
     assert "still owes €5.00" in staff.text("#refund")
 
@@ -51,7 +51,7 @@ async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(page
     await staff.submit("withdraw-1", {"note": "we agreed on a voucher"})
     await staff.submit("pay-as-credit-2")
     await customer.waits_for("Refunds granted €10.50 Refunded €10.50 Still to be refunded €0.00", "#sums")
-    assert "Withdrawn €2.00 late The shop says: we agreed on a voucher" in customer.text("#grant-1")
+    assert "Withdrawn €2.00 late Message from the shop: we agreed on a voucher" in customer.text("#grant-1")
     assert "As store credit" in customer.text("#grant-2")
 
 
