@@ -69,12 +69,12 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     journeys.ship(staff)
     customer.sees("#waits", "on its way with Royal Mail")
     staff.press("Mark as delivered")
-    staff.type({"A note": "Half a sentence"})
+    staff.type({"Internal note": "Half a sentence"})
     journeys.return_one_unit(customer)
     staff.sees("#waits", "is awaiting approval")
     if has_script:  # the page has changed around the field
-        expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
-        expect(staff.page.get_by_label("A note")).to_be_focused()
+        expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
+        expect(staff.page.get_by_label("Internal note")).to_be_focused()
     staff.type({"Message": "Please send it"}, staff.unfold("Approve"))
     staff.press("Approve return")
     staff.type({"Message": "It is as new"}, staff.unfold("Receive return"))
@@ -250,17 +250,17 @@ def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
     staff.page.goto("/staff/orders")
     staff.page.locator("main a[href^='/staff/orders/']").first.click()
     look_again = "document.dispatchEvent(new Event('visibilitychange'))"
-    staff.type({"A note": "In a form that goes"})
-    staff.page.get_by_label("A note").evaluate("field => field.form.setAttribute('id', 'not-in-the-next-page')")
+    staff.type({"Internal note": "In a form that goes"})
+    staff.page.get_by_label("Internal note").evaluate("field => field.form.setAttribute('id', 'not-in-the-next-page')")
     staff.page.evaluate(look_again)
     expect(staff.page.locator("main > .field [readonly]")).to_have_value("In a form that goes")
 
     staff.page.reload()
-    staff.type({"A note": "Half a sentence"})
+    staff.type({"Internal note": "Half a sentence"})
     staff.page.context.clear_cookies()  # the session has ended
     staff.page.evaluate(look_again)
     expect(staff.page.locator(".stream-lost")).to_be_visible()
-    expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
+    expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
 
 
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
