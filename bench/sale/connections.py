@@ -108,7 +108,11 @@ class Connection(asyncio.Protocol):
         if not blank or self._answer is None or self._answer.done():
             return
         length = _LENGTH.search(head)
-        if length is None:
+        if b"transfer-encoding: chunked" in head.lower():  # a proxy that compresses
+            if (whole := _unchunked(body)) is not None:
+                self._received = b""
+                self._answer.set_result((int(head[9:12]), head, whole))
+        elif length is None:
             self._answer.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
@@ -118,3 +122,15 @@ class Connection(asyncio.Protocol):
         self.transport = None
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(ConnectionError("the server closed the connection"))
+
+
+def _unchunked(body: bytes) -> bytes | None:
+    """Return the content of a chunked body, or None if it is incomplete."""
+    content = b""
+    while True:
+        line, separator, body = body.partition(b"\r\n")
+        if not separator or len(body) < (size := int(line, 16)) + 2:
+            return None
+        if not size:
+            return content
+        content, body = content + body[:size], body[size + 2 :]
