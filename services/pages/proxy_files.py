@@ -61,9 +61,11 @@ def _write(directory: Path, period: int, name: str, content: bytes) -> None:
     if not folder.exists():
         _delete_periods(directory, kept=(period, period + 1))  # another process may have begun the next one
     (folder / name).parent.mkdir(parents=True, exist_ok=True)
-    draft = folder / f"draft-{secrets.token_hex(8)}"
-    draft.write_bytes(content)
-    draft.rename(folder / name)
+    compressed = {f"{name}.gz": gzip.compress(content)} if name.endswith(".css") else {}  # saves the proxy that work
+    for file, data in (compressed | {name: content}).items():
+        draft = folder / f"draft-{secrets.token_hex(8)}"
+        draft.write_bytes(data)
+        draft.rename(folder / file)
 
 
 def _delete_periods(directory: Path, kept: tuple[int, ...]) -> None:

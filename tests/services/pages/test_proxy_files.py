@@ -74,7 +74,7 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
             hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
             responses = [await get(port, path, **hostile) for _ in range(2)]
             copy = next(one for one in responses if "X-Request-Id" not in one[2])
-            framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy compresses while it sends
+            framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy sends a compressed file in chunks
             for varying in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
                 headers.pop(varying, None)
                 copy[2].pop(varying, None)
@@ -126,10 +126,10 @@ async def test_only_public_files_are_copied_and_none_outlives_its_period_or_a_re
     image, style = await public_paths(pages)
     for path in (image, style, "/pictures/none/small", "/style-0123456789ab.css", "/robots.txt", "/cart"):
         await get(pages.server.port, path)
-    assert copies(files) == {"not-ours", f"19000000{image}", f"19000000{style}"}
+    assert copies(files) == {"not-ours", f"19000000{image}", f"19000000{style}", f"19000000{style}.gz"}
     clock.time = lambda: 1_900_000_100
     await get(pages.server.port, style)
-    assert copies(files) == {"not-ours", f"19000001{style}"}
+    assert copies(files) == {"not-ours", f"19000001{style}", f"19000001{style}.gz"}
 
     monkeypatch.setattr(proxy_files, "_write", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
     for clock.time, attempts in ((lambda: 1_900_000_100, 1), (lambda: 1_900_000_200, 2)):

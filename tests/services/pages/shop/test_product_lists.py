@@ -30,7 +30,7 @@ async def test_search_count_order_and_prices(
     assert not guest.page.select("[rel=next]")
 
     await guest.open("/?currency=EUR&min_price=44,5&max_price=much")
-    assert guest.text(".products .name, #wrong-price") == "Type a price as a number, such as 12.50. Hoodie"
+    assert guest.text(".products .name, #wrong-price") == "Enter a price such as 12.50. Hoodie"
     assert [one["value"] for one in guest.page.select("[aria-invalid]")] == ["much"]
     assert (await guest.open(f"/?currency=EUR&min_price=44,5&max_price={'9' * 20}")).text(".products .name") == "Hoodie"
     await guest.open(f"/?q=hoodie&category={ids['Home']}")
