@@ -10,17 +10,19 @@ from typing import Any
 import pytest
 from aiohttp import ClientResponse
 
+import kvstore
 from services.admin.audit.run import audit
 from services.contracts import events
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.settings import read_owner
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
-from services.shared.events.records import SubscriberKeys
+from services.shared.events.records import SubscriberKeys, subscriptions_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import WANTED, tell
 from tests.services.test_between_services import restored
 from tests.services.users.test_administration import give
+from tests.support.imports import ROOT
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
 from tests.support.stores import embedded_store
@@ -191,3 +193,19 @@ async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Sh
     assert await at.statuses(damaged, kept) == [401, 200]
     assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True, False]
     await at.did(admin, "DELETE", f"/{damaged['id']}")
+
+
+@pytest.mark.parametrize("service", Service)
+async def test_the_clean_up_after_a_break_in_removes_a_hidden_subscription(shop: Shop, service: Service) -> None:
+    """An intruder who can write to the store hides a subscription from the API by deleting its progress."""
+    page = (ROOT / "docs/operate/security.md").read_text(encoding="utf-8")
+    at, admin = Subscriptions(shop, service), await shop.register(Role.ADMIN)
+    planted = await at.create(admin)
+    await shop.store.delete(SubscriberKeys(service, planted["id"]).progress)
+    assert (await at.did(admin, "GET", ""))["data"] == []
+    assert await at.statuses(planted) == [200]
+
+    prefix = subscriptions_of(service)
+    assert prefix.decode() in page
+    await shop.store.delete(prefix, kvstore.prefix_end(prefix))
+    assert await at.statuses(planted, await at.create(admin)) == [401, 200]
