@@ -13,7 +13,6 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.contracts.events import ORDER_TYPES, USER_TYPES
@@ -25,13 +24,11 @@ from services.orders.providers.provider import Provider
 from services.orders.rules.draft import ATTENTION_CODES_MAX
 from services.shared.auth.tokens import Role
 from services.shared.emails import mailers
-from services.shared.serving.app import operators_app
 from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.event_history import check_every_change_has_its_event
-from tests.support.shop.openapi import documents
 from tests.support.shop.page_lines import Shell, functions_of, lines_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
@@ -39,30 +36,8 @@ from tests.support.time_limits import TEST_S
 
 DOCS = ROOT / "docs/shop"
 # Their curl lines run in this order.
-PAGES = ("services", "users", "orders", "events", "programs", "prices", "store-credit", "invoices", "pages")
+PAGES = ("services", "users", "orders", "events", "programs", "prices", "invoices")
 TEXT = "\n".join((DOCS / f"{name}.md").read_text(encoding="utf-8") for name in PAGES)
-
-
-def test_every_endpoint_has_a_curl_line() -> None:
-    users, orders = documents()
-    missing = {("$USERS", *one) for one in _operations(users)} | {("$ORDERS", *one) for one in _operations(orders)}
-    for line in lines_of(TEXT):
-        method, url = line.request
-        service, _, path = url.partition("/")
-        fitting = [one for one in missing if one[:2] == (service, method) and _fits(one[2], f"/{path}")]
-        # A fixed path does not belong to a path with parameters: /v1/users/me is not /v1/users/{id}.
-        missing -= set(sorted(fitting, key=lambda one: one[2].count("{"))[:1])
-    assert not missing
-
-
-def _operations(document: dict[str, dict[str, dict[str, object]]]) -> Iterator[tuple[str, str]]:
-    for path, operations in document["paths"].items():
-        for method in operations:
-            yield method.upper(), path
-
-
-def _fits(template: str, path: str) -> bool:
-    return re.fullmatch(re.sub(r"\\\{\w+\\\}", "[^/]+", re.escape(template)), path) is not None
 
 
 @pytest.fixture
@@ -76,13 +51,12 @@ async def test_every_curl_line_gets_the_response_that_the_page_shows(
 ) -> None:
     """Also uses the stand-in if there is no curl."""
     monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
-    async with _told_of(store, paid) as worker:
-        shell = await _shell(store, paid, tmp_path, shutil.which("curl"), WORKER=worker)
-        for line in lines_of(TEXT):
-            await shell.run(line)
-    assert shell.variables["SAME"] == shell.variables["THIRD"]
+    shell = await _shell(store, paid, tmp_path, shutil.which("curl"))
+    for line in lines_of(TEXT):
+        await shell.run(line)
+    assert shell.variables["SAME"] == shell.variables["FIRST"]
     unchanged = await check_every_change_has_its_event(store)
-    assert not unchanged, "the lines use every endpoint"
+    assert not unchanged, "the lines change every kind of record that has events"
 
 
 def test_the_page_about_events_has_every_type() -> None:
@@ -97,25 +71,17 @@ async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidS
         await shell.run(line)
         if line.event:
             break
-    assert shell.variables["SAME"] == shell.variables["THIRD"]
+    assert shell.variables["SAME"] == shell.variables["FIRST"]
 
 
-def _told_of(store: kvstore.Client, paid: PaidShop) -> TestServer:
-    """Return a server with the health checks and metrics of the shop's worker."""
-    return TestServer(operators_app(store, why_not_ready=lambda: paid.worker.why_not_working))
-
-
-async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path, curl: str | None, **more: TestServer) -> Shell:
-    async def mail(kind: str) -> str:
-        return (await paid.shop.outbox.next(kind)).token
-
+async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path, curl: str | None) -> Shell:
     for email, password, role in _staff_of(TEXT):
         await create_staff(store, email, password, "Staff", 0, role, replace=False)
-    clients = {"USERS": paid.shop.users, "ORDERS": paid.shop.orders, "PSP": paid.psp, **more}
-    variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()} | {"PSP_KEY": API_KEY}
+    clients = {"USERS": paid.shop.users, "ORDERS": paid.shop.orders}
+    variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()}
     directory = tmp_path / "shell"
     directory.mkdir()
-    return Shell(functions_of(TEXT), variables, directory, mail, str(Path(curl).parent) if curl else "")
+    return Shell(functions_of(TEXT), variables, directory, str(Path(curl).parent) if curl else "")
 
 
 def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:

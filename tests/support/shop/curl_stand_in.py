@@ -1,4 +1,4 @@
-"""A stand-in for machines without curl. It supports only what the lines of docs/shop/services.md use, and
+"""A stand-in for machines without curl. It supports only what the lines in docs/shop use, and
 refuses all other options.
 
 It prints the headers of the response and then the body, like curl with `--include`. The tests set that option for both.
@@ -17,24 +17,14 @@ def main() -> None:
     parser.add_argument("url")
     parser.add_argument("-X", dest="method")
     parser.add_argument("-H", dest="headers", action="append", default=[])
-    parser.add_argument("-d", dest="form")
     parser.add_argument("--json")
-    parser.add_argument("--data-binary")
     parser.add_argument("--oauth2-bearer")
-    parser.add_argument("-i", action="store_true")
     parser.add_argument("-N", action="store_true")
     options = parser.parse_args()
     headers = {"Accept": "*/*", "User-Agent": "curl/stand-in"}
-    body: str | bytes | None = None
-    if options.json is not None:
-        body, kind = options.json, "application/json"
-        headers |= {"Content-Type": kind, "Accept": kind}
-    elif options.form is not None:
-        body = options.form
-        headers["Content-Type"] = "application/x-www-form-urlencoded"
-    elif options.data_binary is not None:
-        with open(options.data_binary.removeprefix("@"), "rb") as file:
-            body = file.read()
+    body: str | None = options.json
+    if body is not None:
+        headers |= {"Content-Type": "application/json", "Accept": "application/json"}
     if options.oauth2_bearer is not None:
         headers["Authorization"] = f"Bearer {options.oauth2_bearer}"
     for header in options.headers:

@@ -1,13 +1,12 @@
-"""Finds the command lines of docs/shop/services.md, and runs them as a reader would: in a shell, with curl.
+"""Finds the command lines of the pages in docs/shop, and runs them as a reader would: in a shell, with curl.
 
 A line in a ```sh block is run by a test if it begins with `curl`. It may continue over several lines, as in a shell. It
 ends with a comment that has the expected status, and the values to remember from the response:
 
-    curl $ORDERS/v1/orders/$ORDER -i --oauth2-bearer $TOKEN        # 200 TOTAL=.total TAG=ETag
+    curl $ORDERS/v1/orders/$ORDER --oauth2-bearer $TOKEN        # 200 TOTAL=.total
 
-`.total` is a field of the body (`.data.0.id` goes deeper), `ETag` is a header, and `mail:KIND` is the token in an
-email. If the response to a GET does not have such a value yet, the line is repeated until it does. `until X` is for a
-stream of events: the line ends when the event X has arrived.
+`.total` is a field of the body (`.data.0.id` goes deeper). If the response to a GET does not have that field yet, the
+line is repeated until it does. `until X` is for a stream of events: the line ends when the event X has arrived.
 
 If there is no curl, as in a new Debian, `curl_stand_in.py` replaces it.
 """
@@ -18,16 +17,13 @@ import asyncio
 import os
 import re
 import shlex
-import shutil
 import sys
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
@@ -48,15 +44,8 @@ class Line(Struct, frozen=True):
     event: str
 
     @property
-    def request(self) -> tuple[str, str]:
-        """The method and the URL as written on the page, without the query."""
-        words = shlex.split(self.command)
-        url = next(word for word in words[1:] if re.match(r"\$[A-Z]", word))
-        if "-X" in words:
-            method = words[words.index("-X") + 1]
-        else:
-            method = "POST" if {"--json", "-d"} & set(words) else "GET"
-        return method, url.partition("?")[0]
+    def is_get(self) -> bool:
+        return not {"-X", "--json"} & set(shlex.split(self.command))
 
 
 def functions_of(page: str) -> str:
@@ -101,21 +90,10 @@ def _line(number: int, text: str) -> Line:
 class Shell:
     """Runs lines one after the other. `variables` are shared by all of them."""
 
-    def __init__(
-        self,
-        functions: str,
-        variables: dict[str, str],
-        directory: Path,
-        mail: Callable[[str], Awaitable[str]],
-        curl: str,
-    ) -> None:
-        """`curl`: the directory of the real curl, or empty for the stand-in. `mail` returns the token from an
-        email of the given kind."""
+    def __init__(self, functions: str, variables: dict[str, str], directory: Path, curl: str) -> None:
+        """`curl`: the directory of the real curl, or empty for the stand-in."""
         self._functions = functions
-        self._mail = mail
         self._directory = directory
-        (directory / "docs").mkdir(exist_ok=True)
-        shutil.copy(ROOT / "docs" / "cup.webp", directory / "docs")  # the pages upload it
         self.variables = variables
         if not curl:
             curl = str(directory)
@@ -129,24 +107,22 @@ class Shell:
 
     async def run(self, line: Line) -> None:
         """Run a line. Raises AssertionError with its number if the response differs from the page."""
-        waits = line.request[0] == "GET"
 
         async def answered() -> bool:
-            status, headers, body = await self._answer(line)
+            status, body = await self._answer(line)
             said = body.decode(errors="replace")
             assert status == line.status, f"line {line.number} of the page: {line.command}\n{status}: {said}"
             for name, place in line.keep.items():
-                is_email = place.startswith("mail:")
-                value = await self._mail(place[5:]) if is_email else _value(place, headers, body)
+                value = _value(place, body)
                 if value is None:
-                    assert waits, f"line {line.number} of the page: {said} has no {place}"
+                    assert line.is_get, f"line {line.number} of the page: {said} has no {place}"
                     return False
                 self.variables[name] = value
             return True
 
         await until(answered, PATIENCE_S, f"the response that line {line.number} of the page waits for", poll_s=0.05)
 
-    async def _answer(self, line: Line) -> tuple[int, dict[str, str], bytes]:
+    async def _answer(self, line: Line) -> tuple[int, bytes]:
         process = await asyncio.create_subprocess_exec(
             "sh", "-c", f"{self._functions}\nexec {line.command}",
             cwd=self._directory, env={**self._environment, **self.variables},
@@ -171,13 +147,10 @@ class Shell:
                 await process.communicate()
         head = _HEADER.match(output)
         assert head is not None, f"line {line.number} of the page: {output[:200]!r}"
-        fields = (field.partition(":") for field in head[0].decode().splitlines()[1:] if field)
-        return int(head[1]), {name.lower(): value.strip() for name, _, value in fields}, output[head.end() :]
+        return int(head[1]), output[head.end() :]
 
 
-def _value(place: str, headers: dict[str, str], body: bytes) -> str | None:
-    if not place.startswith("."):
-        return headers.get(place.lower())
+def _value(place: str, body: bytes) -> str | None:
     found: Any = msgspec.json.decode(body)
     for name in place[1:].split("."):
         if isinstance(found, list):
