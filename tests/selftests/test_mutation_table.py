@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from tests.campaigns.simulation.faults.mutants import Mutant
+from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
 from tests.campaigns.simulation.report.mutation_table import (
+    PAGE,
     Trial,
+    recorded_seeds,
     try_all,
+    write_table,
 )
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RAISED
 
 EARLY, LATE, NEVER, RAISES = (
-    Mutant(name, "G1a", "Breaks it.", lambda _patches: None) for name in ("early", "late", "never", "raises")
+    Mutant(name, "G1a", lambda _patches: None) for name in ("early", "late", "never", "raises")
 )
 _CAUGHT_AT = {"early": 1, "late": 4}
 UNSOUND = 3  # a seed at which the unchanged product fails
@@ -49,3 +52,12 @@ def test_without_a_search_a_stale_seed_catches_nothing() -> None:
     trials = [Trial(EARLY, recorded=UNSOUND), Trial(LATE, recorded=2), Trial(NEVER)]
     try_all(run, trials, 0, 1, lambda _trial: None)
     assert [(trial.tried, trial.caught) for trial in trials] == [([UNSOUND], None), ([2], None), ([], None)]
+
+
+def test_writing_a_row_changes_only_the_seed_of_its_mutant() -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    seeds = recorded_seeds(page)
+    caught = Trial(MUTANTS["no_pre_vote"], caught=run(Options(seed=123, mutant="early")))
+    assert recorded_seeds(write_table(page, [caught], 200)) == seeds | {"no_pre_vote": 123}
+    del seeds["no_pre_vote"]
+    assert recorded_seeds(write_table(page, [Trial(caught.mutant)], 200)) == seeds

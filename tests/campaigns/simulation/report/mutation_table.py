@@ -25,7 +25,7 @@ from pathlib import Path
 
 from msgspec import Struct, field, structs
 
-from tests.campaigns.simulation.faults.aims import AIMS, aimed
+from tests.campaigns.simulation.faults.aims import aimed
 from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
 from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.campaigns.simulation.faults.mutants.rules import read_rules
@@ -36,8 +36,8 @@ from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, out
 SEEDS = 200
 PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"
 BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
-_HEAD = "| rule | mutant | what it does | seed | nodes | by the check | at virtual s |\n|---|---|---|---|---|---|---|\n"
-_ROW = re.compile(r"^\| \S+ \| `(\w+)` \|")
+_HEAD = "| mutant | seed | caught by |\n|---|---|---|\n"
+_ROW = re.compile(r"^\| `(\w+)` \|")
 _NO_CATCH = frozenset({DIED, HANGS, RAISED})
 
 
@@ -153,11 +153,10 @@ def try_all(
 
 
 def row_of(trial: Trial, seeds: int) -> str:
-    mutant, caught = trial.mutant, trial.caught
-    begin = f"| {mutant.rule} | `{mutant.name}` | {mutant.description} |"
+    name, caught = trial.mutant.name, trial.caught
     if caught is None:
-        return f"{begin} **not within {seeds}** | | | |\n"
-    return f"{begin} {caught.options.seed} | {caught.options.nodes} | {caught.rule} | {caught.at_s:.1f} |\n"
+        return f"| `{name}` | **not within {seeds}** | |\n"
+    return f"| `{name}` | {caught.options.seed} | {caught.rule} |\n"
 
 
 def _parts(page: str) -> tuple[str, dict[str, str], str]:
@@ -171,7 +170,7 @@ def _parts(page: str) -> tuple[str, dict[str, str], str]:
 
 def recorded_seeds(page: str) -> dict[str, int]:
     """Return the seed of each mutant that has one in the table."""
-    cells = {name: row.split(" | ")[3] for name, row in _parts(page)[1].items()}
+    cells = {name: row.split(" | ")[1] for name, row in _parts(page)[1].items()}
     return {name: int(cell) for name, cell in cells.items() if cell.isdigit()}
 
 
@@ -181,15 +180,7 @@ def write_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
     rows |= {trial.mutant.name: row_of(trial, seeds) for trial in trials}
     order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]
     table = "".join(rows[name] for name in order)
-    return f"{before}{BEGIN}\n\n{_note([MUTANTS[name] for name in order])}{_HEAD}{table}\n{END}{after}"
-
-
-def _note(mutants: Sequence[Mutant]) -> str:
-    """Return the note about mutants that run with other settings than a campaign."""
-    rules = {aim: ", ".join(mutant.rule for mutant in mutants if mutant.aim == aim) for aim in AIMS if aim}
-    lines = "".join(f"- `{aim}`: {ids}\n" for aim, ids in rules.items() if ids)
-    usual = "Odd seeds have 3 nodes, and even ones 5, with all faults. The mutants of these rules run with an aim:"
-    return f"{usual}\n\n{lines}\n" if lines else ""
+    return f"{before}{BEGIN}\n\n{_HEAD}{table}\n{END}{after}"
 
 
 def _summary(trials: Sequence[Trial]) -> str:

@@ -109,7 +109,6 @@ class Mutant(NamedTuple):
 
     name: str
     rule: str
-    description: str
     patch: Callable[[Patches], None]
     aim: str = ""
 
@@ -133,9 +132,8 @@ class Catalogue:
         """Decorate the function that makes the patch. Its name is the name of the mutant."""
 
         def declare(patch: Callable[[Patches], None]) -> Callable[[Patches], None]:
-            description = " ".join((patch.__doc__ or "").split())
-            assert description, f"{patch.__name__} does not say what it does"
-            self.mutants.append(Mutant(patch.__name__, rule, description, patch, aim))
+            assert patch.__doc__, f"{patch.__name__} does not say what it does"
+            self.mutants.append(Mutant(patch.__name__, rule, patch, aim))
             return patch
 
         return declare

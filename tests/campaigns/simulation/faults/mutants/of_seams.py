@@ -1,5 +1,5 @@
-"""Mutants of the connections between the engine and our code (S3, S5, S7, S8). The other rules S replace parts whose
-rules stand elsewhere; docs/develop/raft.md says which."""
+"""Mutants of the connections between the engine and our code (S3, S5, S7, S8). docs/develop/raft.md says why the other
+rules S have none."""
 
 from __future__ import annotations
 
