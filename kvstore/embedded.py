@@ -210,11 +210,10 @@ class EmbeddedClient(DualClient):
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
         import ctypes  # noqa: F401  # for `_forked`: between a fork and its child nothing new should be loaded
 
-        from kvstore.system.descriptors import current_limit, shares_of
-        from kvstore.system.env import Environment, LoopScheduler, SystemChance, SystemClock
-
         try:
             from kvstore.server.assembly import build_node
+            from kvstore.system.descriptors import current_limit, shares_of
+            from kvstore.system.env import Environment, LoopScheduler, SystemChance, SystemClock
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
         from kvstore.raft.membership.bootstrap import bootstrap_hash
@@ -448,14 +447,14 @@ def open_embedded(
             kv.put(b"user/1", b"Ada")
 
     The store is as durable and transactional as a cluster, but not replicated. A missing directory is created.
-    `timeout_s` is how many seconds a call may take if it gets no `timeout` of its own. `quota_bytes` is the largest
-    size of the store, with its history; 0 means no limit. A store of this size refuses new records (`quota_exceeded`),
-    and still takes deletes and reads.
+    `timeout_s` is the default `timeout` of every call, in seconds. `quota_bytes` limits the size of the store,
+    including its history; 0 means no limit. A full store refuses new records (`quota_exceeded`), but still accepts
+    deletes and reads.
 
     Only one process at a time can open a directory. Opening raises `StartupError` with the code `data_dir_in_use` if
     another one has it open, `wal_damaged` or `state_damaged` if its files are damaged, and `data_format_newer` if a
     newer version wrote them. Within a process, clients on the same event loop share the store, and so do all blocking
-    clients. The last of them closes it.
+    clients. It is closed when the last of them closes.
     """
     return EmbeddedClient(_directory(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
 
@@ -469,7 +468,7 @@ def open_embedded_sync(
         kv.put(b"user/1", b"Ada")
         kv.close()
 
-    The first call opens the store. The arguments and errors are those of `open_embedded`.
+    The first call opens the store. See `open_embedded` for the arguments and errors.
     """
     place = _directory(path)  # absolute now, because the working directory may change before the first call
     return SyncClient(

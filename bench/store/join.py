@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bench.common.cluster import MeasuredCluster
 from bench.common.results import BenchError
-from kvstore import NodeStatus
+from kvstore.unstable import NodeStatus
 
 _JOINED_S = 240.0
 _RESPONSE_S = 10.0

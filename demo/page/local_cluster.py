@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from kvstore import unstable
 from services.shared.local_shop import USERS_STORE, LocalStore
 
 _FILE = "cluster.json"
@@ -80,7 +81,7 @@ class LocalCluster:
         """Read `cluster.json`. Raises `DemoFailed`."""
         return _read(self._path)
 
-    async def status(self, node: DevNode) -> kvstore.NodeStatus:
+    async def status(self, node: DevNode) -> unstable.NodeStatus:
         """Return the status of one node. Raises `KvError`."""
         return await self._store.status(node.client_address, timeout=_STATUS_TIMEOUT_S)
 
@@ -118,10 +119,10 @@ class LocalCluster:
         self.kill(node)
         return node
 
-    async def working(self, cluster: DevCluster) -> dict[str, kvstore.NodeStatus]:
+    async def working(self, cluster: DevCluster) -> dict[str, unstable.NodeStatus]:
         """Return the statuses of the nodes that run, respond as a part of this cluster, and can write, by name."""
 
-        async def status_of(node: DevNode) -> kvstore.NodeStatus | None:
+        async def status_of(node: DevNode) -> unstable.NodeStatus | None:
             try:
                 status = await self.status(node) if _runs_kvstore(node.pid) else None
             except kvstore.KvError:

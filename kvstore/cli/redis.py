@@ -12,7 +12,6 @@ from importlib import import_module
 import click
 from click.core import ParameterSource
 
-from kvstore import accept_tls
 from kvstore.cli.redis_import import import_
 from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
 from kvstore.cli.shared.text import say
@@ -21,6 +20,7 @@ from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.redis.gateway.gateway import Gateway, connect_to
 from kvstore.system.descriptors import current_limit, raise_limit, shares_of
+from kvstore.system.tls.https import accept_tls
 
 
 @click.group(invoke_without_command=True)

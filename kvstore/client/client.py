@@ -36,6 +36,7 @@ from kvstore.client.checks.arguments import (
     check_int,
     checked_keys,
     checked_timeout,
+    default_record,
     deleted_prefix,
     lease_of,
     ttl_ms,
@@ -154,15 +155,15 @@ class Client:
     Writes are linearizable, and so are reads by default. Each write creates a new *revision* of the store. The store
     keeps earlier versions of records (MVCC) until they are compacted, so you can read and watch from a past revision.
 
-    For every call:
+    These rules apply to every call:
 
     - It returns or raises within `timeout` seconds. The default is the client's `timeout_s`.
-    - The class of an error says what you can do. `Refused`: nothing changed, and a retry would fail again.
-      `Unavailable`: nothing changed, and a retry may succeed. `OutcomeUnknown`: the write took effect once, or not at
-      all, so retry it only if it is idempotent.
-    - A key or prefix is bytes, text, or a tuple such as `("user", 1)`. A value is bytes or text. Records come back with
-      bytes: `record.parts` is the key as a tuple, and `record.text` is the value as text.
-    - If an argument has a wrong type or value, it raises `TypeError` or `ValueError`, and sends nothing.
+    - The class of an error tells you how to react. `Refused`: nothing changed, and a retry helps only if the error
+      `is_transient`. `Unavailable`: nothing changed, and a retry may succeed. `OutcomeUnknown`: the write took effect
+      once, or not at all, so retry it only if it is idempotent.
+    - A key or prefix is bytes, text, or a tuple such as `("user", 1)`. A value is bytes or text. Returned records
+      contain bytes: `record.parts` is the key as a tuple, and `record.text` is the value as text.
+    - An invalid argument raises `TypeError` or `ValueError` before anything is sent.
     - If a node fails, the client retries automatically. These retries never apply a write twice.
     - You can cancel it. A write that was already sent may still take effect.
     """
@@ -181,8 +182,8 @@ class Client:
         tls: ClientTls | None = None,
         chance: random.Random | None = None,
     ) -> None:
-        """Make a client, without connecting. `credentials` are its access key. With `tls`, its connections are
-        encrypted. `connector` and `chance` (for random waits) are for embedded stores and tests."""
+        """Create a client without connecting. `credentials` are its access key, and `tls` enables encryption.
+        `connector` and `chance` (for random waits) are for embedded stores and tests."""
         self._endpoints = tuple(endpoints)
         self._timeout_s = checked_timeout(timeout_s)
         self._cluster_id = cluster_id
@@ -204,14 +205,14 @@ class Client:
     async def start(self) -> None:
         """Start connecting in the background.
 
-        You rarely need this: the first call also does it. After `close`, a client can be used again only if it is
-        started again. `async with` and `with` do that.
+        You rarely need this, because the first call connects too. A closed client must be started again before use,
+        which `async with` and `with` do.
         """
         self._closed = False
         self._loop_state().pool.seek()
 
     async def close(self) -> None:
-        """Close the session and all connections. May be called twice.
+        """Close the session and all connections. Closing a closed client does nothing.
 
         A call in flight raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it
         is a write that a node may have received.
@@ -267,8 +268,8 @@ class Client:
         - `ttl`: the record expires after this many seconds, at least 1. It never expires earlier, and may remain
           readable for about two more seconds, plus a thousandth of `ttl`. Each put resets the time.
         - `lease`: the id of a lease. The record is deleted when that lease expires or is revoked. Without `ttl` and
-          `lease`, the record is permanent, even if it had one before. `lease=record.lease` keeps its current expiry.
-        - `prev`: also return the record as it was before, or `None` if there was none.
+          `lease`, the record is permanent, even if it was due to expire. `lease=record.lease` keeps its current expiry.
+        - `prev`: also return the previous record, or `None` if the key was new.
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
@@ -284,16 +285,16 @@ class Client:
             await kv.delete(b"user/1", b"user/5")
             await kv.delete(b"user/1", b"")  # an empty `end` means: no upper bound
 
-        Deleting a key that is not there is not an error. With `prev`, the result also has the deleted records.
+        Deleting a missing key is not an error. With `prev`, the result includes the deleted records.
 
-        All keys are deleted atomically. Raises `Refused` with the code `range_too_large` if there are more than
-        25,000 records or 32 MiB: then delete the range in parts.
+        All keys are deleted atomically. A range of more than 25,000 records or 32 MiB raises `Refused` with the code
+        `range_too_large`, and must be deleted in parts.
         """
         check_not_in_transaction(self)
         return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
-        """Delete every key that starts with `prefix`. Returns and raises the same as `delete`.
+        """Delete every key that starts with `prefix`. See `delete` for the result and the limits.
 
         An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
         """
@@ -315,12 +316,12 @@ class Client:
             result = await kv.add(b"stock/42", -1, min=0)  # take one from stock, if there is one
             print(result.value)
 
-        The record holds the number as text, such as `b"3"`. A missing key counts as 0. Nothing changes if it raises
-        `Refused`, with one of these codes:
+        The record holds the number as text, such as `b"3"`. A missing key counts as 0. Raises `Refused` with one of
+        these codes, and changes nothing:
 
         - `out_of_range`: the sum would be below `min` or above `max`.
-        - `overflow`: the sum would not fit into 64 bits, including the sign.
-        - `not_a_number`: the value is not a whole number, or does not fit into 64 bits.
+        - `overflow`: the sum would not fit into a signed 64-bit integer.
+        - `not_a_number`: the stored value is not a 64-bit integer.
         """
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is not None:
@@ -338,10 +339,10 @@ class Client:
             result = await kv.append("log/", "opened")
             print(result.key)  # b"log/0000000000000000043-0000"
 
-        A later write always gets a greater key. So a reader who continues at `key_after(last)` misses no record. `ttl`
-        and `lease` are the same as in `put`.
+        A later write always gets a greater key, so a reader that resumes at `key_after(last)` misses nothing. See `put`
+        for `ttl` and `lease`.
 
-        Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
+        Raises `Refused` as `put` does, and with the code `record_exists` if the new key is already taken.
         """
         check_not_in_transaction(self)
         return expect(await self._write(Append(prefix, value, lease_of(lease, ttl)), timeout), AppendResult)
@@ -354,7 +355,7 @@ class Client:
         *,
         timeout: float | None = None,
     ) -> TxnResult:
-        """Run one atomic transaction. If all conditions in `compare` hold, do `success`. Otherwise do `failure`.
+        """Run one atomic transaction. Apply `success` if every condition in `compare` holds, and otherwise `failure`.
 
             result = await kv.txn(
                 compare=[kvstore.absent(b"order/7")],
@@ -362,15 +363,14 @@ class Client:
                 failure=[kvstore.Range(b"order/7")],
             )
 
-        Returns a `TxnResult`. `succeeded` says whether the conditions held, and `results` has one result for each
-        operation that was done. If a condition does not hold, that is not an error. `if await kv.txn(...)` asks for
-        `succeeded`.
+        Returns a `TxnResult`. `succeeded` says whether the conditions held, and `results` contains one result per
+        applied operation. An unmet condition is not an error: `if await kv.txn(...)` tests `succeeded`.
 
         The operations are `Put`, `Delete`, `Add`, `Append`, `Range` and `Txn`. Either all of them take effect, in one
-        revision, or none. If one of them cannot be done, the transaction raises `Refused`, and `operation` in the error
-        says which: `(1,)` is the second one. Examples are an `Add` below its `min`, and a key that is written twice.
+        revision, or none. If one fails, such as an `Add` below its `min` or a second write to the same key, the
+        transaction raises `Refused`. The error's `operation` identifies it: `(1,)` is the second operation.
 
-        One transaction has at most 1,024 conditions and operations (`too_many_operations`). It may read 100,000
+        A transaction may contain at most 1,024 conditions and operations (`too_many_operations`). It may read 100,000
         records or 64 MiB, and delete or replace 25,000 records or 32 MiB (`range_too_large`).
         """
         try:
@@ -387,8 +387,8 @@ class Client:
         Reads and watches at an older revision then raise `Refused` with the code `revision_compacted`. The store also
         compacts automatically, so you rarely need this.
 
-        If a follower of backups has not saved these revisions yet, the call waits for it, for up to a minute. `timeout`
-        does not count that wait. If leaders keep changing, it may end with `Refused` and the code `backup_behind`.
+        If a continuous backup has not saved these revisions yet, the call waits for up to a minute, regardless of
+        `timeout`. If the leader keeps changing, it may raise `Refused` with the code `backup_behind`.
         """
         check_int("revision", revision)
         now = asyncio.get_running_loop().time
@@ -410,14 +410,14 @@ class Client:
     @overload
     def collection(self, name: ItemKey, kind: TypeForm[_T]) -> Collection[_T]: ...
     def collection(self, name: ItemKey, kind: object = Any) -> Collection[Any]:
-        """Return the records whose keys begin with the part `name`, as a collection with values of the type `kind`.
+        """Return a collection that stores values of type `kind` under the prefix `name`.
 
             scores = kv.collection("scores", list[int])
             await scores.put("ada", [3, 5])  # the key in the store is ("scores", "ada")
             print(await scores.get("ada"))
 
-        `kind` is a dataclass, a msgspec struct, or any other type that msgspec can read from JSON. Without it, the
-        values are plain JSON values. This call sends nothing, so a module can make its collections when it is imported.
+        `kind` is a dataclass, a Pydantic model, a msgspec struct, or any other type that msgspec can decode from JSON.
+        By default, any plain JSON value is accepted. This call sends nothing, so it is safe at import time.
 
         Raises `TypeError` if `kind` is not such a type.
         """
@@ -426,8 +426,7 @@ class Client:
     # --- leases -------------------------------------------------------------------------------------------------------
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> Lease:
-        """Return a lease for an `async with` block. Records under it are deleted when the block ends, or if this
-        process dies.
+        """Return a lease for an `async with` block. Its records are deleted when the block ends or the process dies.
 
             async with kv.lease(10) as lease:
                 await kv.put(b"online/host-1", b"", lease=lease.id)
@@ -444,8 +443,8 @@ class Client:
             granted = await kv.grant_lease(60)
             await kv.put(b"session/ab12", b"user/1", lease=granted.lease)  # deleted after a minute
 
-        `lease` is an id of your own choice, or 0 for any free one. `ttl_s` is at least 1. Raises `Refused`
-        with the code `lease_exists` or `too_many_leases`.
+        `lease` is the id to use, or 0 to let the store choose one. `ttl_s` is at least 1. Raises `Refused` with the
+        code `lease_exists` or `too_many_leases`.
         """
         check_int("lease", lease)
         return expect(await self._write(GrantLease(ttl_ms(ttl_s), lease), timeout), LeaseResult)
@@ -459,7 +458,7 @@ class Client:
         return expect(await self._write(KeepLease(lease), timeout), LeaseResult)
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult:
-        """Revoke a lease, and delete its records in one revision. Returns how many there were, as `count`.
+        """Revoke a lease, and delete its records atomically. Returns their number, as `count`.
 
         Raises `Refused` with the code `lease_not_found`.
         """
@@ -480,7 +479,7 @@ class Client:
     async def leases(self, *, timeout: float | None = None) -> AsyncIterator[int]:
         """Iterate over the ids of all leases, in ascending order: `async for lease in kv.leases(): ...`.
 
-        The client reads them page by page. `timeout` is for each page.
+        The client reads them in pages, and `timeout` applies to each page.
         """
         after, more = 0, True
         while more:
@@ -508,20 +507,20 @@ class Client:
                 await kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
 
         - `ttl_s`: if the holder dies, its lock expires after this many seconds.
-        - `wait_s`: give up after this many seconds, with `Unavailable` and the code `lock_held`. 0 means: only if the
-          lock is free now. Without it, wait as long as it takes.
+        - `wait_s`: raise `LockHeld` after waiting this many seconds. With 0, do not wait. By default, wait
+          indefinitely.
         - `on_lost`: called if the lock is lost before the end of the block.
 
-        A holder that was paused or disconnected may have lost its lock without knowing it. So add `lock.held` to the
-        conditions of each transaction, or send the fencing token `lock.token` to other systems. See
+        A holder that was paused or disconnected may have lost its lock without noticing. To be safe, add `lock.held` to
+        the conditions of each transaction, or send the fencing token `lock.token` to other systems. See
         `docs/store/consistency.md`.
 
-        If the store cannot be reached for long, a client that waits gets `Unavailable` with the code `lock_lost`.
+        If the store stays unreachable, a waiting client raises `Unavailable` with the code `lock_lost`.
         """
         return Lock(self, name, b"", ttl_s, wait_s, on_lost)
 
     def election(self, name: Key) -> Election:
-        """Return an election: a lock that also shows everybody who holds it.
+        """Return an election: a lock that also publishes who holds it.
 
             async with kv.election("billing").campaign(b"host-1"):
                 await run_the_billing()  # only one process at a time gets here
@@ -558,10 +557,10 @@ class Client:
             emails = kv.queue("emails", str)
             await emails.put("ada@example.com", delay_s=60)
 
-        - `name`: text or a tuple. The records are below `_queue/emails/`, apart from all collections and other queues.
-          Bytes are the prefix itself, as for `Queue`: keep no other records there.
-        - `kind`: as for `collection`: a dataclass, a msgspec struct, or a type such as `int` or `dict`.
-        - `attempts_max`: when this many attempts have failed, a job becomes a dead letter.
+        - `name`: text or a tuple. The jobs are stored under `_queue/emails/`, separately from collections and other
+          queues. A name in bytes is used as the prefix itself, which must then contain no other records.
+        - `kind`: any type that `collection` accepts, such as a dataclass or a Pydantic model.
+        - `attempts_max`: the number of failed attempts after which a job becomes a dead letter.
         - `pause_min_s`, `pause_max_s`: the bounds of the exponential backoff between attempts.
 
         Only workers use the last three. With the defaults, they retry a job for about two hours.
@@ -570,8 +569,22 @@ class Client:
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
+    @overload
     async def get(
-        self, key: Key, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+        self, key: Key, default: None = None, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
+    ) -> Record | None: ...
+    @overload
+    async def get(
+        self, key: Key, default: Value, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
+    ) -> Record: ...
+    async def get(
+        self,
+        key: Key,
+        default: Value | None = None,
+        *,
+        level: Level = "linearizable",
+        revision: int = 0,
+        timeout: float | None = None,
     ) -> Record | None:
         """Return the record of one key, or `None` if there is none.
 
@@ -579,6 +592,8 @@ class Client:
             if record is not None:
                 print(record.value)
 
+        - `default`: text or bytes. If the key is missing, return a record with this value, whose `version` and
+          revisions are 0. Nothing is written.
         - `level`: `"linearizable"` sees every write that was acknowledged before the call began, whoever wrote it.
           `"local"` asks a single replica, which has lower latency. The result may be stale, but is never older than
           what this client has seen.
@@ -589,19 +604,20 @@ class Client:
         """
         check_int("revision", revision)
         ask, whom = _level(level)
+        missing = default_record(key, default)
         result = await self._read(Range(key, None, 0, revision), ask, revision, timeout, whom)
         records = expect(result, RangeResult).records
-        return records[0] if records else None
+        return records[0] if records else missing
 
     async def get_many(
         self, keys: Iterable[Key], *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
     ) -> list[Record | None]:
-        """Return the records of several keys, all as they were at one revision. A missing one is `None`.
+        """Return the records of several keys from one snapshot, with `None` for each missing key.
 
             ada, bob = await kv.get_many([("account", "ada"), ("account", "bob")])
 
-        The result is in the order of `keys`. More than 256 keys or 1 MiB take several requests, and `timeout` is for
-        each of them. The other arguments and the errors are those of `get`.
+        The result is in the order of `keys`. More than 256 keys or 1 MiB take several requests, and `timeout` applies
+        to each. See `get` for the other arguments and the errors.
         """
         wanted = checked_keys("keys", keys)
         check_int("revision", revision)
@@ -644,19 +660,18 @@ class Client:
             for record in result.records:
                 print(record.key, record.value)
 
-        Without `end`, `start` is a single key. An empty `end` (`b""`) means: no upper bound. Without all three, the
-        range has every key.
+        Without `end`, `start` is a single key. An empty `end` (`b""`) means no upper bound. With no arguments, the
+        range covers every key.
 
-        - `limit`: return at most this many records, and at most 1 MiB. `more` then says whether there are more. With 0,
-          return all records. If they are more than 100,000 or 64 MiB, the call raises `Refused` with the code
-          `range_too_large`: `scan` reads any number of them. `timeout` is for each MiB.
+        - `limit`: return at most this many records, and at most 1 MiB. The result's `more` says whether any remain.
+          With 0, return all records, applying `timeout` to each MiB. More than 100,000 records or 64 MiB raise
+          `Refused` with the code `range_too_large`; use `scan` for those.
         - `keys_only`: return records without their values.
         - `count_only`: return only `count`, the number of records in the range. (Otherwise, if there are `more`,
           `count` is a lower bound: the store looks at most 1,000 records ahead.)
         - `reverse`: begin with the last key.
-        - `sort`: order by another field than the key. The range may then hold at most 100,000 records or 64 MiB. If it
-          holds more, the call raises `Refused` with the code `range_too_large`. The result must fit into 1 MiB, or
-          have a `limit`.
+        - `sort`: order by a field other than the key. A range of more than 100,000 records or 64 MiB then raises
+          `Refused` with the code `range_too_large`. The result must fit into 1 MiB unless you pass a `limit`.
         - `level`, `revision`: see `get`.
         """
         start, end = bounds(start, end, prefix)
@@ -722,7 +737,7 @@ class Client:
                 print(record.key, record.value)
 
         The client reads `page_records` records at a time, all from the MVCC snapshot of the first page, so later writes
-        are not visible. `timeout` is for each page. The other arguments are those of `range`.
+        are not visible. `timeout` applies to each page. See `range` for the other arguments.
 
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
@@ -752,16 +767,16 @@ class Client:
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> Page[Record]:
-        """Return at most `limit` records of a prefix, and a `cursor` for the next page. It is `None` on the last page.
+        """Return up to `limit` records under a prefix, and a `cursor` for the next page (`None` on the last one).
 
             page = await kv.page(("orders", "ada"), limit=20)
             page = await kv.page(("orders", "ada"), limit=20, cursor=page.cursor)
 
-        A cursor is text that fits into a URL, and it never expires. It may be untrusted input: no cursor leads out of
-        the prefix. It is not encrypted, and has the last key of the page without the prefix.
+        A cursor is URL-safe text that never expires. It is safe to accept from untrusted callers, because it cannot
+        lead outside the prefix. It is not encrypted, and reveals the last key of the page without the prefix.
 
-        Pages are not one snapshot. A record that exists throughout is on exactly one page. A page also
-        ends at 1 MiB. The other arguments are those of `range`.
+        Pages do not share a snapshot, but a record that exists throughout appears on exactly one of them. A page holds
+        at most 1 MiB. See `range` for the other arguments.
 
         Raises `ValueError` if the cursor is damaged, or comes from another prefix or order.
         """
@@ -804,17 +819,16 @@ class Client:
         overwrite: bool = False,
         progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> BackupResult:
-        """Write all records and leases to a new file at `path`, as they are at one revision. The store stays in use
-        meanwhile.
+        """Write a snapshot of all records and leases to a new file at `path`, while the store remains available.
 
             made = await kv.backup("shop.backup")
             print(made.records, made.size_bytes)
 
-        `kvstore restore` makes a store of the file. The file appears at `path` when it is complete and on the disk.
-        Until then it is called `PATH.*.part`. If the backup fails, `path` stays as it was. `progress(done, total)` is
-        called now and then, with bytes of records.
+        `kvstore restore` creates a store from the file. It is written as `PATH.*.part` and renamed once it is complete
+        and on disk, so a failed backup leaves `path` unchanged. `progress(done, total)` is called periodically, with
+        sizes in bytes.
 
-        Raises `FileExistsError` if there is a file and `overwrite` is not set, another `OSError` if the disk fails, and
+        Raises `FileExistsError` if the file exists and `overwrite` is not set, another `OSError` if the disk fails, and
         `KvError` if the store cannot be read.
         """
         try:
@@ -824,7 +838,7 @@ class Client:
         return await noted(self, back_up_to(self, path, overwrite=overwrite, progress=progress))
 
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
-        """Return one page of all records, as they were when the export began. `backup` uses this.
+        """Return one page of a snapshot of all records. Internal: applications use `backup`.
 
         The first call has `export` 0 and begins an export. The next calls have the `export` of its response, and `page`
         1, 2, and so on. Only the node at `address` has those pages. Raises `Refused` with the code `export_ended` if it
@@ -835,8 +849,7 @@ class Client:
         return expect(result, ExportPage)
 
     async def changes(self, request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
-        """Return the id of the cluster, and one page of its changes. `kvstore backup --follow` uses this. Programs use
-        `watch`."""
+        """Return the id of the cluster, and one page of its changes. Internal: applications use `watch`."""
         result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.LEADER)
         return self._cluster_met, expect(result, model.ChangesPage)
 
@@ -857,26 +870,24 @@ class Client:
         future: bool = False,
         timeout: float | None = None,
     ) -> Watch:
-        """Return an iterator over all changes of one key, a range or a prefix. Each is delivered
-        exactly once, in revision order.
+        """Return an iterator over the changes to a key, range or prefix, each delivered once and in revision order.
 
             async for event in kv.watch(prefix=b"order/"):
                 print(event.key, event.record)  # `record` is None if the key was deleted
 
-        The watch continues through leader changes and restarts of nodes. `start`, `end` and `prefix` are those of
-        `range`.
+        The watch continues through leader changes and node restarts. See `range` for `start`, `end` and `prefix`.
 
         - `from_revision`: begin with the changes of this revision. 0 means from now on.
-        - `fingerprint`: that of the watch which this one continues (`Watch.fingerprint`).
+        - `fingerprint`: the `Watch.fingerprint` of the watch that this one resumes.
         - `future`: wait if the store has not reached `from_revision`. Without it, that raises `Refused` with the code
           `revision_in_future`, because a new store may have fewer revisions than the old one had.
-        - `prev`: also return each record as it was before.
-        - `puts`, `deletes`: whether to return these changes.
-        - `marks`: `Watch.revisions` also says up to which revision nothing has happened.
+        - `prev`: include the previous record in each event.
+        - `puts`, `deletes`: whether to deliver each kind of change.
+        - `marks`: make `Watch.revisions` also report progress while nothing changes.
         - `timeout`: raise `Unavailable` if no node serves the watch for this many seconds.
 
-        Raises `Refused` with the code `revision_compacted` if `from_revision` was compacted. It raises
-        the same if the store has lost changes that the watch has seen, as after a restore.
+        Raises `Refused` with the code `revision_compacted` if `from_revision` was compacted, or if the store has lost
+        changes that the watch has seen, for example after a restore.
         """
         start, end = bounds(start, end, prefix)
         check_int("from_revision", from_revision)
@@ -908,9 +919,9 @@ class Client:
                     txn.delete(b"cart/1")
                     txn.put(b"order/1", cart.value)
 
-        All reads in the block see one MVCC snapshot, and the transaction's own writes. Leaving the block commits.
-        If another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
-        exception in the block also writes nothing. `timeout` is for each read and for the commit.
+        All reads in the block see one MVCC snapshot, and the transaction's own writes. Leaving the block commits. If
+        another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
+        exception in the block also writes nothing. `timeout` applies to each read and to the commit.
         """
         return Transaction(self._transaction_read, self._transaction_commit, timeout, partial(changed_key, self))
 
@@ -964,7 +975,7 @@ class Client:
                 tries.release_intent()
 
     async def wait_for_others(self, attempt: int) -> None:
-        """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this by itself.
+        """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this for you.
 
         The wait is random, and grows exponentially with `attempt`, up to 0.25 seconds.
         """
@@ -974,19 +985,19 @@ class Client:
     # --- the cluster --------------------------------------------------------------------------------------------------
 
     async def status(self, address: str = "", *, digest: bool = False, timeout: float | None = None) -> NodeStatus:
-        """Return what one node says about itself and its cluster: its role, the leader, the members.
+        """Return one node's view of the cluster: its own role, the leader and the members.
 
         `address` is the node to ask, as `host:port`. Without it, any node responds. With `digest`, the node also hashes
-        all its records, which takes longer the more there are.
+        all its records, which takes time proportional to their number.
         """
         return await self._status(address, digest, timeout)
 
     async def report(self, address: str = "", *, timeout: float | None = None) -> NodeReport:
-        """Return what one node has measured and seen: its statistics, its last events, and its slowest requests.
+        """Return one node's statistics, recent events and slowest requests.
 
             print((await kv.report()).statistics["disk_free_bytes"])
 
-        `address` is that of `status`. Every access key may ask, and gets only what it may see.
+        See `status` for `address`. Any access key may call this, and the report is filtered by its rights.
         """
         result = await self._read(model.Report(), codec.ReadLevel.LOCAL, 0, timeout, Route.ANY, address)
         return expect(result, NodeReport)
@@ -999,15 +1010,16 @@ class Client:
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> tuple[PrefixSize, ...]:
-        """Return the 100 largest groups of records below a prefix, the largest first. A last item, with `prefix`
-        itself, has all other records.
+        """Return the 100 largest groups of records under a prefix, largest first. A final item, named by `prefix`
+        itself, covers the remaining records.
 
             for group in await kv.sizes():
                 print(group.prefix, group.records, group.size_bytes)
 
-        A group ends with the next `/` or `:` of its keys, or with the next part of a tuple. The count stops after about
-        `records_max` records, or earlier if they are large. Groups that it has not finished are not `complete`. It
-        reads many pages, each as it is then, and `timeout` is for each of them. `level` is that of `get`.
+        A group ends with the next `/` or `:` of its keys, or with the next part of a tuple. Counting stops after about
+        `records_max` records, or earlier if they are large, and unfinished groups are not marked `complete`. The
+        records are read in pages that do not share a snapshot, and `timeout` applies to each page. See `get` for
+        `level`.
 
         Raises `Refused` with the code `access_denied` if the client may not read all records with this prefix.
         """
@@ -1023,17 +1035,18 @@ class Client:
     async def note_backup(
         self, revision: int, age_s: float = 0.0, following: bool = False, *, timeout: float | None = None
     ) -> None:
-        """Tell the cluster that a backup of `revision` is complete and on its disk. `backup` does this by itself.
+        """Tell the cluster that a backup of `revision` is complete and on disk. `backup` calls this for you.
 
-        The backup has the store as it was `age_s` seconds ago. `following` is true for a follower of backups. The nodes
-        export the age of the newest backup. A note takes no revision, and needs the right to read all records.
+        The backup reflects the store as it was `age_s` seconds ago. `following` is true for a continuous backup. The
+        nodes export the age of the newest backup. This call creates no revision, and requires the right to read all
+        records.
         """
         expect(await self._write(model.NoteBackup(revision, round(age_s * 1000), following), timeout), DoneResult)
 
     async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None:
         """Raise the alarm `backup_failed`. It lasts until a later backup is noted, and at least for an hour.
 
-        `problem` tells the operator what has happened. It is cut after 500 characters. See also `note_backup`.
+        `problem` tells the operator what went wrong, and is truncated to 500 characters. See also `note_backup`.
         """
         problem = problem.encode(errors="replace").decode()[: model.BACKUP_PROBLEM_LENGTH_MAX] or "a backup has failed"
         expect(await self._write(model.NoteBackup(0, 0, False, problem), timeout), DoneResult)
@@ -1048,8 +1061,7 @@ class Client:
         *,
         timeout: float | None = None,
     ) -> tuple[Member, ...]:
-        """Add a node to the cluster, as a learner: a member without a vote. Returns all members. `kvstore join` calls
-        this.
+        """Add a node as a learner (a non-voting member), as `kvstore join` does. Returns all members.
 
         Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member has
         the address.
@@ -1059,10 +1071,10 @@ class Client:
         )
 
     async def member_promote(self, name: str, *, timeout: float | None = None) -> tuple[Member, ...]:
-        """Give a learner its vote. Returns all members.
+        """Promote a learner to a voter. Returns all members.
 
         Raises `Refused` with the code `member_unreachable` if the leader cannot reach the node, or `not_caught_up` if
-        the node still lacks too much of the log.
+        its log is too far behind.
         """
         return await self._admin(lambda id: codec.MemberPromote(id, name), timeout)
 
@@ -1071,8 +1083,8 @@ class Client:
     ) -> tuple[Member, ...]:
         """Remove a member from the cluster. Returns the others.
 
-        Raises `Refused` with the code `would_lose_quorum` if the nodes that are alive would not be a majority of the
-        rest. `force` removes the member anyway. The cluster is then unavailable until enough of the rest are back.
+        Raises `Refused` with the code `would_lose_quorum` if the live nodes would not form a majority of the remaining
+        members. `force` removes the member anyway, which leaves the cluster unavailable until enough nodes return.
         """
         return await self._admin(lambda id: codec.MemberRemove(id, name, force), timeout)
 
@@ -1103,18 +1115,18 @@ class Client:
 
             secret = await kv.access_add("shop", read=[b"user/", b"order/"], write=[b"order/"])
 
-        - `read`, `write`: the prefixes of the records that the key may read, and may write. `b""` is every record. A
-          key that changes numbers or deletes also needs to read.
+        - `read`, `write`: the prefixes that the key may read and write. `b""` covers every record. Adding to a number
+          and deleting also require read access.
         - `append`: the prefixes below which the key may only create records, even if `write` covers them. It cannot
           change or delete one there: a put of an existing key raises `Refused` with the code `record_exists`.
-        - `retention_s`: the key may put such a record under a lease that still lasts for this many seconds. With 0, it
-          may use no lease there.
+        - `retention_s`: the key may put such a record under a lease with at least this many seconds left. With 0, it
+          may not use leases there.
         - `admin`: the key may do everything. The first access key must be an admin key, and from then on every client
           needs a key.
-        - `secret`: a secret of your own choice, at least 32 random characters. Without it, the client makes one.
-        - `certificate`: make no secret, and return "". Only a client certificate with this name proves the key.
+        - `secret`: the secret to use, of at least 32 random characters. By default, the client generates one.
+        - `certificate`: create no secret, and return "". Clients then authenticate with a certificate of this name.
 
-        The name `anybody` is for clients that show no key. It has no secret either.
+        The name `anybody` applies to clients that present no key, and has no secret.
 
         Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
         """
@@ -1136,11 +1148,11 @@ class Client:
         admin: bool | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change the rights of an access key. A right that is not named stays as it is.
+        """Change the rights of an access key. Omitted rights are left unchanged.
 
             await kv.access_change("shop", read=[b"order/"])
 
-        A right that was taken away is gone for every request that comes after this call. Watches that needed it end.
+        Revoking a right affects every request after this call, and ends the watches that depended on it.
 
         Raises `Refused` with the code `access_key_unknown` or `admin_key_needed`.
         """
@@ -1171,7 +1183,7 @@ class Client:
 
             secret = await kv.access_rotate("shop", overlap_s=24 * 3600)
 
-        `access_end_secret` revokes the old secret earlier. `secret` is that of `access_add`.
+        `access_end_secret` revokes the old secret earlier. See `access_add` for `secret`.
 
         Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are valid already.
         """
@@ -1190,7 +1202,7 @@ class Client:
     async def access_list(self, *, timeout: float | None = None) -> tuple[AccessKey, ...]:
         """Return all access keys, in the order of their names. If there is none, every client may do everything.
 
-        `timeout` is for each thousand keys.
+        `timeout` applies to each page of a thousand keys.
         """
         found: list[AccessKey] = []
         more = True
@@ -1202,14 +1214,14 @@ class Client:
         return tuple(found)
 
     async def certificates_revoke(self, name: str, before_s: int, *, timeout: float | None = None) -> None:
-        """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970.
+        """Revoke all certificates with this name that were issued before `before_s`, in seconds since 1970.
 
             await kv.certificates_revoke("laptop", math.ceil(time.time()))
 
         Every node refuses them as soon as it has applied this, and ends their connections. Later certificates with the
-        same name are valid. With `before_s=0`, none of this name is revoked any more.
+        same name are valid. `before_s=0` lifts the revocation.
 
-        Unlike `kvstore certs revoke`, this does not ask whether you or a member still use such a certificate. Raises
+        Unlike `kvstore certs revoke`, this does not check whether you or a member still use such a certificate. Raises
         `Refused` with the code `too_many_revocations`.
         """
         expect(await self._write(RevokeCertificates(name, before_s), timeout), DoneResult)
@@ -1279,7 +1291,7 @@ class Client:
         timeout: float | None = None,
         on_late: Callable[[CommandsResult], object] | None = None,
     ) -> asyncio.Future[CommandsResult]:
-        """Run commands, as a gateway does. Returns a future and no coroutine, because that is faster.
+        """Run commands for a gateway. Internal. Returns a future rather than a coroutine, because that is faster.
 
         `writes` is whether one of the commands may change something. The future raises what every call raises.
         If a write raises `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store responds

@@ -27,6 +27,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
+from kvstore.client.checks.arguments import Level
 from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
 from kvstore.client.collections.collection import (
@@ -58,13 +59,14 @@ from kvstore.client.transactions.intents import Attempts
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
-from kvstore.protocol.model import Event, Fingerprint, Put, TxnResult
+from kvstore.protocol.model import Event, Fingerprint, Put, Record, TxnResult
 
 if TYPE_CHECKING:  # type checkers bring this module with them
     from typing_extensions import TypeForm
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Default = TypeVar("Default")
 Item = TypeVar("Item")
 Part = TypeVar("Part")
 Part_co = TypeVar("Part_co", covariant=True)
@@ -347,17 +349,16 @@ def _noting(method: Callable[Concatenate[Part, P], T]) -> Callable[Concatenate[_
 
 
 class SyncClient:
-    """The blocking client of a store. `kvstore.connect_sync` and `kvstore.open_embedded_sync`
-    return one.
+    """The blocking client of a store, returned by `kvstore.connect_sync` and `kvstore.open_embedded_sync`.
 
         kv = kvstore.connect_sync("127.0.0.1:7421")
         kv.put(b"user/1", b"Ada")
         kv.close()
 
-    A block closes the client at its end: `with kvstore.connect_sync(...) as kv:`. All threads of the process can share
-    one client. A client that is dropped is closed too.
+    All threads of a process can share one client. It is also closed at the end of a `with` block, or when it is garbage
+    collected.
 
-    Each call has the name, arguments, result and errors of the same call of `Client`, and blocks until it is done.
+    Each method is the blocking equivalent of the `Client` method with the same name.
     """
 
     def __init__(self, make_client: Callable[[], Client], folder: str = "") -> None:
@@ -380,9 +381,9 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close the session, the connections and the thread. May be called twice. `with` opens the client again.
+        """Close the session, the connections and the thread. Safe to call twice. `with` reopens the client.
 
-        Workers of queues are stopped first, and their running jobs get `stop_s` to end.
+        Queue workers are stopped first, and their running jobs get `stop_s` seconds to finish.
         """
         if (running := self._running) is not None:
             running.check_not_current()
@@ -408,7 +409,6 @@ class SyncClient:
     append = _blocking(Client.append)
     txn = _blocking(Client.txn)
     compact = _blocking(Client.compact)
-    get = _blocking(Client.get)
     get_many = _blocking(Client.get_many)
     page = _blocking(Client.page)
     range = _blocking(Client.range)
@@ -438,6 +438,25 @@ class SyncClient:
     certificates_revoke = _blocking(Client.certificates_revoke)
     certificates_revoked = _blocking(Client.certificates_revoked)
 
+    if TYPE_CHECKING:  # `_blocking` would keep only the first overload
+
+        @overload
+        def get(
+            self,
+            key: Key,
+            default: None = None,
+            *,
+            level: Level = ...,
+            revision: int = ...,
+            timeout: float | None = ...,
+        ) -> Record | None: ...
+        @overload
+        def get(
+            self, key: Key, default: Value, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
+        ) -> Record: ...
+    else:
+        get = _blocking(Client.get)
+
     @overload
     def collection(self, name: ItemKey) -> SyncCollection[Any]: ...
     @overload
@@ -445,12 +464,12 @@ class SyncClient:
     @overload
     def collection(self, name: ItemKey, kind: TypeForm[T]) -> SyncCollection[T]: ...
     def collection(self, name: ItemKey, kind: object = Any) -> SyncCollection[Any]:
-        """Return the records whose keys begin with the part `name`, as a collection with values of the type `kind`.
+        """Return a collection that stores values of type `kind` under the prefix `name`.
 
             scores = kv.collection("scores", list[int])
             scores.put("ada", [3, 5])
 
-        `Client.collection` says more.
+        See `Client.collection`.
         """
         return SyncCollection(self, Layout(name, kind))
 
@@ -463,7 +482,7 @@ class SyncClient:
                     txn.delete(b"cart/1")
                     txn.put(b"order/1", cart.value)
 
-        `Client.transaction` says more.
+        See `Client.transaction`.
         """
         thread = self._thread()
         return SyncTransaction(thread, thread.client.transaction(timeout=timeout))
@@ -477,7 +496,7 @@ class SyncClient:
     ) -> T:
         """Run `body(txn)` as a transaction, and return its result. Retry it after a conflict.
 
-        `body` is an ordinary function, and runs in the calling thread. `Client.run_transaction` says more.
+        `body` is an ordinary function, and runs in the calling thread. See `Client.run_transaction`.
         """
         thread = self._thread()
         check_not_in_transaction(thread.client)
@@ -507,12 +526,12 @@ class SyncClient:
                 _leave(thread, release_intent)
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> Held[Lease]:
-        """Return a lease for a `with` block. Records under it are deleted when the block ends, or if this process dies.
+        """Return a lease for a `with` block. Its records are deleted when the block ends or the process dies.
 
             with kv.lease(10) as lease:
                 kv.put(b"online/host-1", b"", lease=lease.id)
 
-        `on_lost` is called in another thread. `Client.lease` says more.
+        `on_lost` is called in another thread. See `Client.lease`.
         """
         thread = self._thread()
         return Held(thread, thread.client.lease(ttl_s, on_lost=on_lost))
@@ -530,7 +549,7 @@ class SyncClient:
             with kv.lock("reports") as lock:
                 kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
 
-        `on_lost` is called in another thread. `Client.lock` says more.
+        `on_lost` is called in another thread. See `Client.lock`.
         """
         thread = self._thread()
         return Held(thread, thread.client.lock(name, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
@@ -683,12 +702,12 @@ class SyncWatch(_Part[Watch]):
         return self._part.fingerprint
 
     def close(self) -> None:
-        """Close the watch. May be called twice. A loop over it ends, also in another thread."""
+        """Close the watch, which ends any loop over it, even in another thread. Safe to call twice."""
         _leave(self._thread, self._part.close)
 
 
 class SyncTransaction(_Part[Transaction]):
-    """A blocking `Transaction`. Reads block. Writes are kept until the block ends."""
+    """A blocking `Transaction`. Writes are buffered until the `with` block ends."""
 
     def __enter__(self) -> SyncTransaction:
         self._thread.run(self._part.__aenter__)
@@ -721,10 +740,18 @@ class SyncTransaction(_Part[Transaction]):
     delete = _noting(Transaction.delete)
     add = _noting(Transaction.add)
     append = _noting(Transaction.append)
-    get = _blocking(Transaction.get)
     get_many = _blocking(Transaction.get_many)
     range = _blocking(Transaction.range)
     delete_range = _blocking(Transaction.delete_range)
+
+    if TYPE_CHECKING:
+
+        @overload
+        def get(self, key: Key, default: None = None) -> Record | None: ...
+        @overload
+        def get(self, key: Key, default: Value) -> Record: ...
+    else:
+        get = _blocking(Transaction.get)
 
 
 class SyncTypedQueue(Generic[T]):
@@ -759,11 +786,11 @@ class SyncTypedQueue(Generic[T]):
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
     ) -> None:
-        """Call `handler(txn, job)` for each job, in `at_once` threads. `TypedQueue.work` says more.
+        """Call `handler(txn, job)` for each job, in `at_once` threads. See `TypedQueue.work`.
 
-        Ctrl-C, SIGTERM and `close` of the client in another thread stop the worker: running jobs get `stop_s` to end,
-        and a second signal cuts them off. Then this raises `KeyboardInterrupt`, the process ends, or this returns. A
-        handler that was cut off runs on in its thread, but its transaction writes nothing.
+        After Ctrl-C this raises `KeyboardInterrupt`, after SIGTERM the process exits, and if another thread closes the
+        client it returns. In each case, running jobs first get `stop_s` seconds to finish, unless a second signal
+        interrupts them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
         """
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError("the handler of a blocking client must be a function: write `def`, not `async def`")
@@ -832,11 +859,35 @@ class SyncCollection(CollectionParts[T]):
     append = _blocking(Collection.append)
     add = _blocking(Collection.add)
     delete = _blocking(Collection.delete)
-    get = _blocking(Collection.get)
     get_item = _blocking(Collection.get_item)
     get_many = _blocking(Collection.get_many)
     scan = _iterating(Collection.scan)
     page = _blocking(Collection.page)
+
+    if TYPE_CHECKING:
+
+        @overload
+        def get(
+            self,
+            key: ItemKey,
+            default: None = None,
+            *,
+            level: Level = ...,
+            revision: int = ...,
+            timeout: float | None = ...,
+        ) -> T | None: ...
+        @overload
+        def get(
+            self,
+            key: ItemKey,
+            default: Default,
+            *,
+            level: Level = ...,
+            revision: int = ...,
+            timeout: float | None = ...,
+        ) -> T | Default: ...
+    else:
+        get = _blocking(Collection.get)
 
     def watch(
         self,
@@ -869,9 +920,17 @@ class SyncTransactionCollection(_Part[TransactionCollection[T]]):
     append = _noting(TransactionCollection.append)
     add = _noting(TransactionCollection.add)
     delete = _noting(TransactionCollection.delete)
-    get = _blocking(TransactionCollection.get)
     get_many = _blocking(TransactionCollection.get_many)
     range = _blocking(TransactionCollection.range)
+
+    if TYPE_CHECKING:
+
+        @overload
+        def get(self, key: ItemKey, default: None = None) -> T | None: ...
+        @overload
+        def get(self, key: ItemKey, default: Default) -> T | Default: ...
+    else:
+        get = _blocking(TransactionCollection.get)
 
 
 class SyncCollectionWatch(Generic[T]):

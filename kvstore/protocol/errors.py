@@ -68,7 +68,7 @@ class Refused(KvError):
 
 
 class Conflict(Refused):
-    """Others have changed what a transaction read, so it wrote nothing. `key` is one of the keys that changed."""
+    """Another client changed what a transaction read, so it wrote nothing. `key` is one of the keys that changed."""
 
     default_code = "conflict"
 
@@ -80,7 +80,7 @@ class OutOfRange(Refused):
 
 
 class NotANumber(Refused):
-    """An `Add` has met a value at `key` that is not a whole number of 64 bits."""
+    """An `Add` found a value at `key` that is not a 64-bit integer."""
 
     default_code = "not_a_number"
 
@@ -98,8 +98,8 @@ class RecordMismatch(Refused):
 
 
 class LeaseNotFound(Refused):
-    """The lease has expired, was revoked, or never existed. `key` is that of the record that should go under it, if
-    there is one."""
+    """The lease has expired, was revoked, or never existed. `key` names the record that was to be attached to it, if
+    any."""
 
     default_code = "lease_not_found"
 
@@ -111,13 +111,13 @@ class AccessDenied(Refused):
 
 
 class QuotaExceeded(Refused):
-    """The store is full. It takes deletes, and no new records."""
+    """The store is full. It accepts deletes, but no new records."""
 
     default_code = "quota_exceeded"
 
 
 class RevisionCompacted(Refused):
-    """The store has forgotten this revision. Read the records as they are now, and go on from there."""
+    """This revision has been compacted away. Read the current records, and continue from there."""
 
     default_code = "revision_compacted"
 
@@ -129,14 +129,14 @@ class Unavailable(KvError):
 
 
 class LockHeld(Unavailable):
-    """Others held the lock for as long as this caller would wait."""
+    """The lock did not become free within `wait_s`."""
 
     default_code = "lock_held"
 
 
 class OutcomeUnknown(KvError):
-    """The request took effect once, or not at all, or it still will. A request that is repeated could take effect
-    twice. So give it a compare that holds only the first time: docs/store/guide.md shows how."""
+    """The request may have taken effect, or may still do so. Retrying could apply it twice, so add a condition that
+    holds only the first time, as docs/store/guide.md shows."""
 
     default_code = "outcome_unknown"
 

@@ -11,6 +11,7 @@ Bytes stay as they are, and text becomes UTF-8. A tuple becomes its parts, one a
 | `Position` | what an `Append` adds to its prefix: 19 digits, `-`, 4 digits. It is always the last part |
 | bytes | `F9`, the bytes, `00`. Inside, `00` is written as `01 01`, and `01` as `01 02` |
 | str | `FA`, its UTF-8 with the same two replacements, `00` |
+| `UUID` | `FA FF`, its 16 bytes with the same two replacements, `00` |
 | int | `FB`, `80` plus the number of bytes, the number with its high byte first |
 | int below 0 | `FB`, `80` minus the number of bytes, the number without its sign, with all bits inverted |
 
@@ -19,7 +20,8 @@ Rules
 - Keys sort as their tuples do. Parts of different types sort as the rows of the table.
 - No part is the beginning of another part. So the prefix `("ada",)` covers exactly the tuples whose first part is
   `"ada"`. The nodes know only bytes, and need nothing else for scans, watches and rights.
-- UTF-8 never has the bytes `F9` to `FB`. So a text is never the same key as a tuple.
+- UTF-8 never contains the bytes `F9` to `FF`, so a text key never equals a tuple, and a str never equals a UUID.
+- A UUID is framed like a str, so that nodes of versions without UUIDs also find its end (`part_end`).
 - Records on disks have these keys, so the encoding never changes.
 """
 
@@ -28,6 +30,7 @@ from __future__ import annotations
 import ast
 import re
 from typing import NamedTuple
+from uuid import UUID
 
 KEY_BYTES_MAX = 4 * 1024
 INTEGER_BYTES_MAX = 32  # enough for a UUID or a SHA-256 as a number
@@ -41,13 +44,14 @@ class Position(NamedTuple):
     number: int = 0
 
 
-KeyPart = str | bytes | int | Position
+KeyPart = str | bytes | int | UUID | Position
 Key = bytes | str | tuple[KeyPart, ...]
-"""A key or a prefix: bytes, text, or a tuple of text, bytes and integers."""
+"""A key or a prefix: bytes, text, or a tuple of text, bytes, integers and UUIDs."""
 Value = bytes | str
 """A value: bytes, or text, which is stored as UTF-8."""
 
 _BYTES, _TEXT, _INTEGER = b"\xf9", b"\xfa", b"\xfb"
+_UUID = _TEXT + b"\xff"
 _ZERO = 0x80
 _END_OF_PART, _SEPARATOR = re.compile(b"\0"), re.compile(b"[/:]")
 POSITION_FORMAT = b"%019d-%04d"
@@ -59,12 +63,13 @@ _WIDE_ESCAPE = rf"{_ESCAPE}|\\u[0-9a-fA-F]{{4}}|\\U[0-9a-fA-F]{{8}}"
 _QUOTED = r"""(?:"(?:[^"\\]|{0})*"|'(?:[^'\\]|{0})*')"""
 _WRITTEN_PART = re.compile(
     rf"\s*(?:(b{_QUOTED.format(_ESCAPE)}|{_QUOTED.format(_WIDE_ESCAPE)}|-?[0-9]+)"
-    r"|Position\(([0-9]+), *([0-9]+)\))\s*(?:,\s*|\Z)"
+    r"|Position\(([0-9]+), *([0-9]+)\)"
+    r"""|UUID\(("[-0-9a-fA-F]+"|'[-0-9a-fA-F]+')\))\s*(?:,\s*|\Z)"""
 )
 
 
 def key_bytes(key: Key, name: str = "key") -> bytes:
-    """Return a key or a prefix as the store keeps it. `name` is what an error calls it.
+    """Encode a key or prefix as the bytes that the store keeps. `name` labels it in error messages.
 
     Raises `TypeError` for a type that cannot be sorted. Raises `ValueError` for text that is not valid Unicode, and for
     a text or tuple that takes more than 4,096 bytes.
@@ -122,7 +127,7 @@ def show_key(key: bytes) -> str:
 
 
 def parse_key(text: str) -> bytes:
-    """Return the key that a person has written, in one of the forms of `show_key`.
+    """Parse a key written in one of the forms that `show_key` produces.
 
     Text that begins with `(` is a tuple, and text that begins with `b"` or `b'` is bytes, both as in Python. All other
     text is the key itself. Raises `ValueError`.
@@ -148,9 +153,10 @@ def _utf8(text: str, name: str) -> bytes:
 
 
 def _part_bytes(part: KeyPart, name: str) -> bytes:
-    if isinstance(part, (str, bytes)):
-        tag, data = (_TEXT, _utf8(part, name)) if isinstance(part, str) else (_BYTES, part)
-        return tag + data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1") + b"\0"
+    if isinstance(part, str):
+        return _framed(_TEXT, _utf8(part, name))
+    if isinstance(part, bytes):
+        return _framed(_BYTES, part)
     if isinstance(part, int) and not isinstance(part, bool):
         size = (part.bit_length() + 7) // 8
         if size > INTEGER_BYTES_MAX:
@@ -158,12 +164,18 @@ def _part_bytes(part: KeyPart, name: str) -> bytes:
         if part < 0:
             return b"%b%c%b" % (_INTEGER, _ZERO - size, (part + 256**size - 1).to_bytes(size))
         return b"%b%c%b" % (_INTEGER, _ZERO + size, part.to_bytes(size))
+    if isinstance(part, UUID):
+        return _framed(_UUID, part.bytes)
     if type(part) is Position:
         data = POSITION_FORMAT % part
         if not POSITION_PATTERN.fullmatch(data):
             raise ValueError(f"no append has the {part}")
         return data
-    raise TypeError(f"each part of {name} must be str, bytes or int, not {type(part).__name__}")
+    raise TypeError(f"each part of {name} must be str, bytes, int or UUID, not {type(part).__name__}")
+
+
+def _framed(tag: bytes, data: bytes) -> bytes:
+    return tag + data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1") + b"\0"
 
 
 def _parts(key: bytes) -> tuple[KeyPart, ...] | None:
@@ -176,7 +188,10 @@ def _parts(key: bytes) -> tuple[KeyPart, ...] | None:
             if tag in (_TEXT, _BYTES):
                 end = key.index(0, at)
                 data = key[at + 1 : end].replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
-                parts.append(data.decode() if tag == _TEXT else data)
+                if key.startswith(_UUID, at):
+                    parts.append(UUID(bytes=data[1:]))
+                else:
+                    parts.append(data.decode() if tag == _TEXT else data)
                 at = end + 1
             elif tag == _INTEGER:
                 size = key[at + 1] - _ZERO
@@ -196,6 +211,8 @@ def _parts(key: bytes) -> tuple[KeyPart, ...] | None:
 def _show_part(part: KeyPart) -> str:
     if isinstance(part, Position):
         return f"Position({part.revision}, {part.number})"
+    if isinstance(part, UUID):
+        return f'UUID("{part}")'
     text = repr(part)
     if text.endswith("'") and '"' not in text:
         return text.replace("'", '"')
@@ -211,7 +228,12 @@ def _written_parts(text: str) -> tuple[KeyPart, ...] | None:
         if found is None:
             return None
         try:
-            parts.append(ast.literal_eval(found[1]) if found[1] else Position(int(found[2]), int(found[3])))
+            if found[1]:
+                parts.append(ast.literal_eval(found[1]))
+            elif found[2]:
+                parts.append(Position(int(found[2]), int(found[3])))
+            else:
+                parts.append(UUID(found[4][1:-1]))
         except (SyntaxError, ValueError):
             return None
         at = found.end()

@@ -127,7 +127,7 @@ def key_after(key: Key) -> bytes:
 def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
     """Return the key that an `Append` creates in this revision, after `number` other appends of its transaction.
 
-    kvstore.append_key(b"log/", 42)  # b"log/0000000000000000042-0000"
+    append_key(b"log/", 42)  # b"log/0000000000000000042-0000"
     """
     return key_bytes(prefix, "prefix") + POSITION_FORMAT % (revision, number)
 
@@ -212,10 +212,10 @@ class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
-    """Set `key` to `value`. `lease` is the lease that the record is under (0: none). With `prev`, the result has the
-    old record.
+    """Set `key` to `value`. `lease` is the id of the record's lease, or 0 for none. With `prev`, the result includes
+    the old record.
 
-    A `lease` below 0 is a time to live, in milliseconds without the sign. `lease_for(60)` returns such a number.
+    A negative `lease` is a time to live in milliseconds, as returned by `lease_for(60)`.
     """
 
     key: bytes
@@ -234,7 +234,7 @@ class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
 
 
 class Delete(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """Delete a key or a range. With `prev`, the result has the deleted records."""
+    """Delete a key or a range. With `prev`, the result includes the deleted records."""
 
     start: bytes
     end: bytes | None = None
@@ -298,7 +298,7 @@ class Range(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):
-    """Add `delta` to a value that is a signed 64-bit decimal number. An absent key counts as 0. The lease stays.
+    """Add `delta` to a value that is a signed 64-bit decimal number. An absent key counts as 0. The lease is kept.
 
     The whole transaction is refused if the sum is outside `[min, max]` or does not fit into 64 bits, or if the value is
     not a number.
@@ -747,7 +747,7 @@ class PutResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class DeleteResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """In an `if`, the result is true if a record was deleted."""
+    """The result of a delete, which is truthy if it `deleted` any record."""
 
     revision: int
     deleted: int
@@ -758,9 +758,9 @@ class DeleteResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class RangeResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """`revision` is that of the store when it read the range, even if the range itself was read at an older one.
+    """The result of a read. `revision` is the store's current revision, even if the range was read at an older one.
 
-    In an `if`, the result is true if the range has a record.
+    The result is truthy if the range contains a record.
     """
 
     revision: int
@@ -787,7 +787,7 @@ class AddResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
-    """`key` is that of the new record."""
+    """The result of an append, with the `key` of the new record."""
 
     revision: int
     key: bytes
@@ -799,7 +799,7 @@ class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=5):
-    """`succeeded` says whether the conditions held. In an `if`, the result counts as that."""
+    """The result of a transaction, which is truthy if its conditions held (`succeeded`)."""
 
     revision: int
     succeeded: bool

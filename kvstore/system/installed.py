@@ -24,6 +24,12 @@ def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
     """Return the error that says what to install. Return None if a module of kvstore itself is missing: that is a
     bug."""
     package = (missing.name or "").partition(".")[0]
+    if package in ("fcntl", "resource"):
+        return StartupError(
+            f"this needs Python's module {package}, which exists only on Unix. Run it on Linux or macOS: on Windows, "
+            "kvstore works only as a client of a cluster",
+            code="not_installed",
+        )
     if package in ("", "kvstore"):
         return None
     return StartupError(

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 import kvstore
+from kvstore import unstable
 from services.admin.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
 from services.shared.private_files import access_key
 from services.shared.store.audit_log import KEPT_S
@@ -56,7 +57,7 @@ async def give_access(
         return done
 
 
-async def _update(store: kvstore.Client, key: kvstore.AccessKey, *, drops_old: bool) -> str:
+async def _update(store: kvstore.Client, key: unstable.AccessKey, *, drops_old: bool) -> str:
     """Give an access key the rights that it needs. Return what was done."""
     needed = RIGHTS[key.name]
     held = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))

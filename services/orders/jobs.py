@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 import kvstore
+from kvstore import unstable
 from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
 from services.orders.fulfilment.blocked_customers import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
@@ -83,7 +84,7 @@ class OrderJobs:
         }
 
 
-async def _import(store: kvstore.Client, imports: Imports, run: kvstore.JobRun) -> None:
+async def _import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:
     """Run an import, after the migrations. If a backup of 1.0.0 was just restored, it would otherwise find no stock,
     and add the stock of its file a second time."""
     await MIGRATIONS.run(store)

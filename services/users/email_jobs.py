@@ -36,7 +36,7 @@ from typing import Final
 import structlog
 
 import kvstore
-from kvstore import Job, JobRun
+from kvstore.unstable import Job, JobRun
 from services.contracts import events
 from services.contracts.email_addresses import email_or_none, mailbox_of, normalise_email
 from services.contracts.shop import KnownShop, ask_for_shop

@@ -34,7 +34,8 @@ KVSTORE = {
     "server": LOWEST | OUTSIDE | CERTIFICATES | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
     "embedded": {"protocol", "system", "raft", "server", "client"},
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
-    "": {"protocol", "client", "embedded", "system.tls.certificates", "system.tls.https"},
+    "unstable": {"protocol", "client", "system.tls.certificates", "system.tls.https"},
+    "": {"protocol", "client", "embedded"},
 }
 BASE = {"shared", "contracts"}
 SERVICES = {
@@ -180,10 +181,12 @@ print([name for name in sys.modules if name.startswith({others})])
         assert not any(f'"{other}' in path.read_text() for other in others), name_of(path)
 
 
-def test_services_and_examples_use_only_the_public_face_of_kvstore() -> None:
+def test_examples_use_only_the_stable_api_and_services_also_kvstore_unstable() -> None:
     for path in sources("services", "examples"):
         for module in imports(path):
             if top(module) != "kvstore" or module == "kvstore":
+                continue
+            if module.split(".")[1] == "unstable" and path.is_relative_to(ROOT / "services"):
                 continue
             _, name, *deeper = module.split(".")
             is_module = (ROOT / "kvstore" / name).is_dir() or (ROOT / "kvstore" / f"{name}.py").is_file()

@@ -6,6 +6,7 @@ import base64
 import binascii
 import json
 from typing import Any, Union
+from uuid import UUID
 
 import click
 import msgspec
@@ -53,6 +54,7 @@ A condition has these fields:
   operand    a value for the target "value", otherwise a number
 
 Keys and values are strings, or {"base64": "…"} for other bytes. A key that is a tuple is a list: ["order", 7].
+A UUID in such a list is {"uuid": "…"}.
 Without "end", "start" is one key. An "end" of "" means: no upper bound. "ttl" is in seconds.
 """
 
@@ -61,8 +63,19 @@ class Base64(Struct, forbid_unknown_fields=True):
     base64: str
 
 
+class _Part(Struct, forbid_unknown_fields=True):
+    """A part of a tuple for which JSON has no type."""
+
+    base64: str | None = None
+    uuid: UUID | None = None
+
+    def __post_init__(self) -> None:
+        if (self.base64 is None) == (self.uuid is None):
+            raise ValueError('expected either "base64" or "uuid"')
+
+
 Text = Union[str, Base64]
-Key = Union[Text, list[Union[Text, int]]]
+Key = Union[Text, list[Union[str, int, _Part]]]
 
 
 class _Put(Struct, forbid_unknown_fields=True):
@@ -192,9 +205,11 @@ def _compare(given: _Compare) -> model.Compare:
 
 
 def _bytes(given: Any) -> Any:
-    """Return base64 as bytes, a list as a tuple, and everything else as it is."""
+    """Decode base64 and UUIDs, and convert a list to a tuple. Return other values unchanged."""
     if isinstance(given, list):
         return tuple(map(_bytes, given))
+    if isinstance(given, _Part):
+        return given.uuid if given.base64 is None else _bytes(Base64(given.base64))
     if not isinstance(given, Base64):
         return given
     try:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from inspect import iscoroutinefunction
 from typing import Any, Literal
 
-from kvstore.protocol.keys import Key, KeyPart, key_bytes
-from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, prefix_end
+from kvstore.protocol.keys import Key, KeyPart, Value, key_bytes, value_bytes
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Record, prefix_end
 
 Level = Literal["linearizable", "local"]
 
@@ -37,6 +37,11 @@ def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[byte
     if end is not None:
         end = key_bytes(end, "end")
     return start, end
+
+
+def default_record(key: Key, default: Value | None) -> Record | None:
+    """Return what `get` returns for a missing key: None, or a record with the value `default` and the revision 0."""
+    return None if default is None else Record(key_bytes(key), value_bytes(default, "default"), 0, 0, 0)
 
 
 def checked_keys(name: str, keys: Iterable[Key | KeyPart], encode: Callable[[Any], bytes] = key_bytes) -> list[bytes]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import cached_property
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar, overload
 
 from kvstore.client.checks.arguments import Level, checked_keys, lease_of
 from kvstore.client.checks.async_with import AsyncBlock
@@ -46,9 +46,10 @@ from kvstore.protocol.model import (
 )
 
 T = TypeVar("T")
+Default = TypeVar("Default")
 
 ItemKey = KeyPart | tuple[KeyPart, ...]
-"""A key inside a collection: text, bytes, an integer, or a tuple of these. `7` and `(7,)` are the same key."""
+"""A key inside a collection: text, bytes, an integer, a UUID, or a tuple of these. `7` and `(7,)` are the same key."""
 
 
 class CollectionCalls(Protocol):
@@ -154,7 +155,7 @@ class Item(Generic[T]):
     def __init__(self, layout: Layout[T], record: Record) -> None:
         self._layout = layout
         self.record = record
-        """The record as the store has it, in bytes."""
+        """The raw record."""
 
     @property
     def key(self) -> ItemKey:
@@ -181,7 +182,7 @@ class Change(Generic[T]):
     def __init__(self, layout: Layout[T], event: Event) -> None:
         self._layout = layout
         self.event = event
-        """The event as the store has it, in bytes."""
+        """The raw event."""
         self.revision = event.revision
         """The revision of the transaction that made the change."""
         self.deleted = event.deleted
@@ -199,7 +200,7 @@ class Change(Generic[T]):
 
     @cached_property
     def prev(self) -> T | None:
-        """The value before, if the watch asked for it and there was one. Raises `RecordMismatch` as `value` does."""
+        """The previous value, if there was one and the watch requested `prev`. May raise `RecordMismatch`."""
         return self._layout.value(self.event.prev)
 
     def __repr__(self) -> str:
@@ -208,7 +209,7 @@ class Change(Generic[T]):
 
 
 class CollectionParts(Generic[T]):
-    """The calls of a collection that send nothing. They make keys, and the parts of a `txn`."""
+    """The methods of a collection that build keys, conditions and operations without sending anything."""
 
     def __init__(self, layout: Layout[T]) -> None:
         self._layout = layout
@@ -226,7 +227,7 @@ class CollectionParts(Generic[T]):
         return self._layout.key(key)
 
     def decode(self, record: Record) -> Item[T]:
-        """Return a record from the result of a `txn` as an item. Raises `ValueError` if it is of another prefix."""
+        """Convert a record from a `txn` result to an item. Raises `ValueError` if it is outside the collection."""
         if not record.key.startswith(self._layout.prefix):
             raise ValueError(f"the record {show_key(record.key)} is not in {self!r}")
         return Item(self._layout, record)
@@ -244,37 +245,37 @@ class CollectionParts(Generic[T]):
         return unchanged(self.key(key), revision)
 
     def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
-        """Return the operation for a `txn` that does what `put` does."""
+        """Return a `put` as an operation for `txn`."""
         return Put(*self._layout.encoded(key, value), lease_of(lease, ttl))
 
     def append_op(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> Append:
-        """Return the operation for a `txn` that does what `append` does."""
+        """Return an `append` as an operation for `txn`."""
         return Append(*self._layout.appended(prefix, value), lease_of(lease, ttl))
 
     def add_op(
         self: CollectionParts[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> Add:
-        """Return the operation for a `txn` that does what `add` does."""
+        """Return an `add` as an operation for `txn`."""
         return Add(self._layout.counter(key), delta, min, max)
 
     def delete_op(self, key: ItemKey) -> Delete:
-        """Return the operation for a `txn` that does what `delete` does."""
+        """Return a `delete` as an operation for `txn`."""
         return Delete(self.key(key))
 
     def get_op(self, key: ItemKey) -> Range:
-        """Return the operation for a `txn` that reads one key. Pass the record in its result to `decode`."""
+        """Return a `get` as an operation for `txn`. Pass the resulting record to `decode`."""
         return Range(self.key(key))
 
 
 class Collection(CollectionParts[T]):
-    """The records under one prefix, with values of one type. `Client.collection` makes it.
+    """Values of one type, stored under one prefix. Returned by `Client.collection`.
 
-    Each call has the guarantees and errors of the call of `Client` with the same name, and these:
+    Each method behaves like the `Client` method with the same name, and also validates values:
 
-    - A write raises `TypeError` if the value has another type, and `ValueError` if a read would return another value.
-      (JSON has no `nan`, for example.) Nothing is sent then.
-    - A record that does not fit the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it at
-      once. An `Item` or a `Change` raises it when you ask for its `value`, so a loop can go on with the next one.
+    - A write raises `TypeError` if the value is of the wrong type, and `ValueError` if it would not be read back
+      unchanged (JSON cannot represent `nan`, for example). In both cases nothing is sent.
+    - A record that does not fit the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it
+      immediately. An `Item` or a `Change` raises it only when you access `value`, so a loop can continue.
     """
 
     def __init__(self, client: CollectionCalls, layout: Layout[T]) -> None:
@@ -310,12 +311,32 @@ class Collection(CollectionParts[T]):
         """Delete one record. Returns whether there was one."""
         return (await self._client.delete(self.key(key), timeout=timeout)).deleted > 0
 
+    @overload
     async def get(
-        self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
-    ) -> T | None:
-        """Return the value of one key, or `None` if there is no such record."""
+        self,
+        key: ItemKey,
+        default: None = None,
+        *,
+        level: Level = ...,
+        revision: int = ...,
+        timeout: float | None = ...,
+    ) -> T | None: ...
+    @overload
+    async def get(
+        self, key: ItemKey, default: Default, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
+    ) -> T | Default: ...
+    async def get(
+        self,
+        key: ItemKey,
+        default: object = None,
+        *,
+        level: Level = "linearizable",
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> object:
+        """Return the value of one key, or `default` if there is no such record."""
         item = await self.get_item(key, level=level, revision=revision, timeout=timeout)
-        return None if item is None else item.value
+        return default if item is None else item.value
 
     async def get_item(
         self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
@@ -325,7 +346,7 @@ class Collection(CollectionParts[T]):
         return None if record is None else Item(self._layout, record)
 
     async def get_many(self, keys: Iterable[ItemKey], *, timeout: float | None = None) -> list[T | None]:
-        """Return the values of a list of keys, in its order and all of one revision. A missing record is `None`."""
+        """Return the values of `keys` in order, from one snapshot, with `None` for each missing key."""
         records = await self._client.get_many(checked_keys("keys", keys, self.key), timeout=timeout)
         return [self._layout.value(record) for record in records]
 
@@ -389,18 +410,23 @@ class Collection(CollectionParts[T]):
 
 
 class TransactionCollection(Generic[T]):
-    """A collection inside a `Transaction`. `Collection.within` makes it. The writes are kept until the commit."""
+    """A collection inside a `Transaction`, returned by `Collection.within`. Writes are buffered until the commit."""
 
     def __init__(self, txn: Transaction, layout: Layout[T]) -> None:
         self._txn = txn
         self._layout = layout
 
-    async def get(self, key: ItemKey) -> T | None:
-        """Return the value of one key as the transaction sees it, or `None`. A changed value needs a `put`."""
-        return self._layout.value(await self._txn.get(self._layout.key(key)))
+    @overload
+    async def get(self, key: ItemKey, default: None = None) -> T | None: ...
+    @overload
+    async def get(self, key: ItemKey, default: Default) -> T | Default: ...
+    async def get(self, key: ItemKey, default: object = None) -> object:
+        """Return a copy of the value as the transaction sees it, or `default`. Call `put` to save changes to it."""
+        record = await self._txn.get(self._layout.key(key))
+        return default if record is None else self._layout.values.decode(record)
 
     async def get_many(self, keys: Iterable[ItemKey]) -> list[T | None]:
-        """Return the values of a list of keys, in its order. A missing record is `None`."""
+        """Return the values of `keys` in order, with `None` for each missing key."""
         records = await self._txn.get_many(checked_keys("keys", keys, self._layout.key))
         return [self._layout.value(record) for record in records]
 
@@ -414,7 +440,7 @@ class TransactionCollection(Generic[T]):
         limit: int = 0,
         reverse: bool = False,
     ) -> list[Item[T]]:
-        """Return the items that `Collection.scan` would give, at most `limit` of them. 0 means all."""
+        """Return up to `limit` items, or all of them if it is 0. See `Collection.scan` for the filters."""
         found = await self._txn.range(*self._layout.bounds(prefix, start, after, end), limit=limit, reverse=reverse)
         return [Item(self._layout, record) for record in found.records]
 
@@ -439,12 +465,12 @@ class TransactionCollection(Generic[T]):
         self._txn.add(self._layout.counter(key), delta, min=min, max=max)
 
     def delete(self, key: ItemKey) -> None:
-        """Delete one record at the commit. If it is not there, nothing happens."""
+        """Delete one record at the commit. A missing key is ignored."""
         self._txn.delete(self._layout.key(key))
 
 
 class CollectionWatch(AsyncBlock, Generic[T]):
-    """A `Watch` that gives a `Change` for each event. `Collection.watch` makes it."""
+    """A `Watch` that yields a `Change` for each event. Returned by `Collection.watch`."""
 
     def __init__(self, watch: Watch, layout: Layout[T]) -> None:
         self._watch = watch

@@ -23,7 +23,7 @@ _CHECKSUM_BYTES = 4
 
 
 class Page(Struct, Generic[_Item], frozen=True):
-    """Some `records` of a prefix at `revision`. `cursor` leads to the next page. It is None at the end."""
+    """One page of `records`, read at `revision`. `cursor` requests the next page, and is None on the last one."""
 
     records: tuple[_Item, ...]
     cursor: str | None

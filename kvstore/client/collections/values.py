@@ -2,6 +2,9 @@
 
 msgspec checks types only when it decodes, and writes `nan` as `null`. So each value is decoded again before it is sent,
 and compared with the original. A value that passes comes back from every later read as it was written.
+
+Pydantic models go through msgspec's hooks, at any depth. They are recognised by their methods, so Pydantic is never
+imported here.
 """
 
 from __future__ import annotations
@@ -26,6 +29,32 @@ _REASON_CHARACTERS_MAX = 300
 _PLAIN = msgspec.json.Decoder()
 
 
+def _is_model(kind: object) -> bool:
+    return hasattr(kind, "model_validate_json")
+
+
+def _dump_model(value: Any) -> msgspec.Raw:
+    if not _is_model(type(value)):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    # A field of the wrong type is reported when the value is read back, so Pydantic need not warn about it.
+    return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True, warnings=False).encode())
+
+
+def _load_model(kind: Any, plain: object) -> object:
+    if not _is_model(kind):
+        return plain  # msgspec reports the mismatch
+    try:
+        return kind.model_validate_json(msgspec.json.encode(plain))  # a strict model parses dates only from JSON
+    except ValueError as error:
+        if not hasattr(error, "errors"):
+            raise
+        first = error.errors()[0]  # Pydantic's own message spans several lines, and quotes the value
+        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error
+
+
+_encode = msgspec.json.Encoder(enc_hook=_dump_model).encode
+
+
 class Values(Generic[T]):
     """Encodes and decodes the values of one type."""
 
@@ -33,7 +62,7 @@ class Values(Generic[T]):
         """Raises `TypeError` if msgspec cannot use `kind` as a type."""
         self.kind = kind
         self.name = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
-        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind)
+        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind, dec_hook=_load_model)
 
     def encode(self, key: bytes, value: T) -> bytes:
         """Return `value` as JSON. `key` is for the message of an error.
@@ -41,7 +70,7 @@ class Values(Generic[T]):
         Raises `TypeError` if the value has another type, and `ValueError` if a read would return another value.
         """
         try:
-            encoded = msgspec.json.encode(value)
+            encoded = _encode(value)
             difference = _difference(value, self._decoder.decode(encoded))
         except TypeError as error:
             raise TypeError(self._refusal(key, error)) from None
@@ -76,7 +105,7 @@ class Values(Generic[T]):
         A field that is `null` holds nothing. A record that does not fit at all hides nothing, because its read raises.
         """
         try:
-            again = msgspec.json.encode(self.decode(record))
+            again = _encode(self.decode(record))
         except RecordMismatch:
             return
         if again != record.value and (path := _lost(_PLAIN.decode(record.value), _PLAIN.decode(again))):
@@ -139,7 +168,9 @@ def _is_not_finite(value: object) -> bool:
     return isinstance(value, float) and not math.isfinite(value)
 
 
-def _field_names(value: object) -> Iterable[str] | None:
+def _field_names(value: Any) -> Iterable[str] | None:
+    if _is_model(type(value)):
+        return [*type(value).model_fields, "model_extra"]
     if isinstance(value, msgspec.Struct):
         return value.__struct_fields__
     return [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else None

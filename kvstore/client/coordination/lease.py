@@ -53,8 +53,7 @@ class LeaseCalls(Protocol):
 
 
 class Lease(AsyncBlock):
-    """A lease that is kept alive while a block runs. `Client.lease` makes it. Put records under it with
-    `lease=lease.id`."""
+    """A lease that is renewed while a block runs, returned by `Client.lease`. Attach records with `lease=lease.id`."""
 
     def __init__(self, calls: LeaseCalls, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
@@ -77,12 +76,12 @@ class Lease(AsyncBlock):
 
     @property
     def ttl_s(self) -> float:
-        """The time to live: after how many seconds without a keep-alive the lease expires."""
+        """The number of seconds after which the lease expires unless it is renewed."""
         return self._ttl_s
 
     @property
     def valid_for_s(self) -> float:
-        """For how many more seconds the lease surely exists. 0 if that is not sure any more."""
+        """The number of seconds for which the lease is still guaranteed to exist, or 0."""
         if self._loop is None:
             return 0.0
         return max(0.0, self._valid_until - self._loop.time())

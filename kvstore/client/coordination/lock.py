@@ -96,8 +96,7 @@ def lock_prefix(name: Key) -> bytes:
 
 
 class Lock(AsyncBlock):
-    """A lock, made by `Client.lock` or `Election.campaign`. Use it with `async with`. It can be used again
-    afterwards."""
+    """A reusable lock for `async with`, returned by `Client.lock` or `Election.campaign`."""
 
     def __init__(
         self,
@@ -125,16 +124,15 @@ class Lock(AsyncBlock):
 
     @property
     def valid_for_s(self) -> float:
-        """For how many more seconds the holder's lease surely exists, so that nobody else can hold the lock. 0 if that
-        is not sure any more.
+        """The number of seconds for which the holder's lease is still guaranteed to exclude others, or 0.
 
-        This does not show that somebody has deleted the holder's key. `held` does.
+        Unlike `held`, this does not detect that someone has deleted the holder's key.
         """
         return self._lease.valid_for_s if self._lease is not None and self.token else 0.0
 
     @property
     def lost(self) -> bool:
-        """True if it is not sure any more that the lock is held."""
+        """True if the lock may have been lost."""
         return self.valid_for_s == 0.0
 
     @property
@@ -298,7 +296,7 @@ def _lost_in_line(trouble: str = "") -> Unavailable:
 
 
 class Election:
-    """An election: a lock whose holder shows a value to everybody. `Client.election` makes it."""
+    """An election: a lock whose holder publishes a value. Returned by `Client.election`."""
 
     def __init__(self, client: LockCalls, name: Key) -> None:
         self._client = client
@@ -313,8 +311,7 @@ class Election:
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Lock:
-        """Lead while a block runs. Wait until all clients that came before are gone. The arguments and errors are those
-        of `Client.lock`.
+        """Wait for earlier candidates to leave, and lead while a block runs. See `Client.lock` for the arguments.
 
             async with kv.election("billing").campaign(b"host-1") as lead:
                 await run_the_billing()
@@ -331,8 +328,8 @@ class Election:
     async def observe(self) -> AsyncIterator[Record | None]:
         """Iterate over the leaders: the current one, and each new one. `None` means that nobody leads.
 
-        Each leader did lead at some time, and they come in this order. A leader that led only for a moment may be left
-        out. If no majority responds, the iterator waits. So the last leader that it returned may not lead any more.
+        Leaders are reported in order, but a short-lived one may be skipped. The iterator waits while the cluster lacks
+        a quorum, so the last leader that it reported may be out of date.
         """
         patience = _Patience()
         known: int | None = None

@@ -370,14 +370,14 @@ def _too_large(revision: int) -> Refused:
 
 
 class Watch(AsyncBlock):
-    """An iterator over changes, made by `Client.watch`. It ends when `close` is called, and never by itself.
+    """An iterator over changes, returned by `Client.watch`. It runs until it is closed.
 
         async with kv.watch(prefix=b"order/") as watch:  # from here on, no change is missed
             async for event in watch:
                 print(event.key, event.record)
 
-    Iterating returns one `Event` after the other. `revisions` returns the events of one transaction together. Only one
-    task at a time may read a watch. Without a block, call `close` at the end.
+    Iterating yields one `Event` at a time, and `revisions` groups them by transaction. Only one task at a time may read
+    a watch. Without a block, call `close` at the end.
     """
 
     def __init__(self, stream: Stream, marks: bool) -> None:
@@ -409,7 +409,7 @@ class Watch(AsyncBlock):
             raise stream.error
 
     async def close(self) -> None:
-        """Close the watch. May be called twice. A loop over it ends, also in another task, and gets no more events."""
+        """Close the watch, which immediately ends any loop over it, even in another task. Safe to call twice."""
         self._is_closed = True
         self._stream.close(Unavailable("this watch was closed", code="closed"))
 
@@ -426,7 +426,7 @@ class Watch(AsyncBlock):
         """The revision to continue from. 0 until a node serves the watch.
 
         Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
-        continues there: no event is missed and none comes twice.
+        resumes there without missing or repeating an event.
         """
         return self._next or self._stream.first
 

@@ -1,13 +1,15 @@
 """A durable queue: work that stays in the store until it is done.
 
-    emails = kvstore.Queue(b"emails/")
+Applications use `Client.queue` (`typed.py`). It is built on a low-level queue, which `kvstore.unstable` exports:
+
+    emails = Queue(b"emails/")
     await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), emails.put("welcome", "1")])
 
-    async def welcome(run: kvstore.JobRun) -> None:
+    async def welcome(run: JobRun) -> None:
         await send_email(run.job.subject)
         await run.finish(success=[kvstore.Put(b"welcomed/1", b"")])
 
-    await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
+    await Worker(kv, emails, {"welcome": welcome}).run()
 
 - A job is written in the transaction of its cause. So it exists if and only if its cause does.
 - A job is deleted in the transaction of its effect. So this effect happens exactly once, whichever process dies.
@@ -23,7 +25,7 @@
 
 | module | has |
 |---|---|
-| `typed.py` | `Client.queue`: jobs of one type, and handlers that run as transactions. Most programs need only this |
+| `typed.py` | `Client.queue`: jobs of one type, and handlers that run as transactions |
 | `threads.py` | the threads for the handlers of a blocking client |
 | `store.py` | the calls of the client that a queue uses |
 | `jobs.py` | the records and their keys |

@@ -52,7 +52,7 @@ class Ending(StrEnum):
 
 
 class Again(Exception):
-    """Raised by a handler: retry the job, after `after_s` or the usual backoff. `code` is stable and says why.
+    """Raised by a handler: retry the job, after `after_s` or the usual backoff. `code` identifies the reason.
 
     Raises `TypeError` if `code` is not text, and `ValueError` unless `after_s` is at most 100 years.
     """

@@ -109,7 +109,7 @@ class Queue:
     Most programs use `Client.queue`, which is built on this class. Use this one for several kinds of jobs in one queue,
     or for jobs that have names and can be cancelled.
 
-        emails = kvstore.Queue(b"emails/")
+        emails = Queue(b"emails/")
         await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), emails.put("welcome", "1")])
 
     - `partitions`: at most this many workers share the jobs. All programs must use the same number. Change it only

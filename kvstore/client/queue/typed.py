@@ -43,10 +43,10 @@ QUEUES: Final = b"_queue/"  # no tuple begins like this, and so no key of a coll
 
 @dataclass(frozen=True, slots=True)
 class TypedJob(Generic[T]):
-    """A job as its handler gets it.
+    """A job, as passed to its handler.
 
-    `id` is the same in each attempt, so give it to other systems as the idempotency key. `attempt` counts the attempts
-    that have failed.
+    `id` is the same in every attempt, so pass it to other systems as the idempotency key. `attempt` is the number of
+    failed attempts so far.
     """
 
     id: str
@@ -70,8 +70,8 @@ class DeadLetter(Generic[T]):
 
 
 class JobCounts(NamedTuple):
-    """The jobs of a queue. `due` ones run or wait for a worker. `delayed` ones wait for their time, also after a failed
-    attempt. `dead` ones are dead letters."""
+    """The number of jobs that are `due` (running, or waiting for a worker), `delayed` (scheduled for later, including
+    retries) and `dead` (dead letters)."""
 
     due: int
     delayed: int
@@ -161,7 +161,7 @@ class TypedQueue(Generic[T]):
 
         await emails.work(send)
 
-    A job that is put in a transaction exists if and only if that transaction commits. No order of jobs is promised.
+    A job that is put in a transaction exists if and only if that transaction commits. Jobs run in no particular order.
     """
 
     def __init__(self, store: Store, layout: QueueLayout[T]) -> None:
@@ -174,9 +174,9 @@ class TypedQueue(Generic[T]):
     async def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that begins after `delay_s` seconds, and return its id.
 
-        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if JSON cannot hold
-        it, if it takes more than 1,008 KiB, or if the delay is negative. After `OutcomeUnknown`, the job may exist: a
-        second call may add it a second time.
+        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if JSON cannot hold it,
+        if it takes more than 1,008 KiB, or if the delay is negative. After `OutcomeUnknown` the job may exist, so a
+        retry may add a duplicate.
         """
         id, put = self._layout.new_job(value, delay_s)
         try:
@@ -187,11 +187,11 @@ class TypedQueue(Generic[T]):
         return id
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
-        """Return the operation that adds a job, for `txn`. The arguments and errors are those of `put`.
+        """Return the operation that adds a job, for `txn`. See `put` for the arguments and errors.
 
             await kv.txn(success=[kvstore.Put("user/1", "Ada"), emails.put_op(Email("ada@example.com"))])
 
-        Each operation has an id of its own, so call this once for each job.
+        The operation contains the job's id, so call this once per job.
         """
         return self._layout.new_job(value, delay_s)[1]
 
@@ -209,29 +209,28 @@ class TypedQueue(Generic[T]):
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
     ) -> None:
-        """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is unavailable, wait for
-        it.
+        """Call `handler(txn, job)` for each job until cancelled, waiting out any outage of the store.
 
-        The handler is the body of a transaction, as in `run_transaction`. Its commit also deletes the job. So what the
-        handler writes with `txn` happens exactly once. Other side effects must be idempotent, because they may happen
-        again: after a conflict, or if a worker dies.
+        The handler is the body of a transaction, as in `run_transaction`. Because its commit also deletes the job,
+        whatever it writes through `txn` takes effect exactly once. Other side effects must be idempotent, because they
+        may happen again: after a conflict, or if a worker dies.
 
         If the handler raises an exception, nothing is written, and the job is retried with exponential backoff. After
         the last attempt it becomes a dead letter. Raise `Again` to choose the delay, and `Park` to make a dead letter
         at once. A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
 
-        Repeated conflicts count as a failed attempt, with the code `conflict`. Jobs that were running at a crash then
-        run alone. A crash while a job runs alone counts as a failed attempt, with the code `interrupted`. So only a job
-        that kills its workers ends as a dead letter.
+        Repeated conflicts count as a failed attempt, with the code `conflict`. After a crash, the jobs that were
+        running are retried one at a time. Only a crash during such a run counts as a failed attempt, with the code
+        `interrupted`, so a job that kills its workers does not take other jobs with it.
 
-        - `at_once`: at most this many handlers run at the same time. Each needs a time limit of its own.
-        - `lease_s`: if this worker dies, its share of the jobs waits this long.
-        - `stop_s`: after a cancellation or SIGTERM, running jobs get this many seconds to end. See `Worker.run`.
+        - `at_once`: at most this many handlers run at the same time. Each must enforce its own timeouts.
+        - `lease_s`: if this worker dies, others take over its jobs after this many seconds.
+        - `stop_s`: after a cancellation or SIGTERM, running jobs get this many seconds to finish.
 
         Raises `Refused` (`access_denied`) at the start, if the access key has no right to the queue.
 
-        Up to 16 workers share the jobs, in any number of processes. Further ones stand by. The logger `kvstore.queue`
-        gets each failure.
+        Up to 16 workers share the jobs, in any number of processes. Additional workers stand by. Failures are logged to
+        `kvstore.queue`.
         """
         if not callable(handler):
             raise TypeError(f"handler must be a function of a transaction and a job, not {type(handler).__name__}")
@@ -273,7 +272,7 @@ class TypedQueue(Generic[T]):
     # --- looking after the queue --------------------------------------------------------------------------------------
 
     async def counts(self) -> JobCounts:
-        """Return how many jobs the queue has, all at one revision. The store counts them one by one."""
+        """Count the jobs in one snapshot. This takes time proportional to their number."""
         await self._upgrade()
         store, queue = self._store, self._queue
         dead = await store.range(prefix=queue.parked_prefix, count_only=True)

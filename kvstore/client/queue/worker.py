@@ -71,11 +71,11 @@ class _LeaseLost(Exception):
 class Worker:
     """Does the jobs of a queue. Any number of workers may run, in any number of processes.
 
-        async def welcome(run: kvstore.JobRun) -> None:
+        async def welcome(run: JobRun) -> None:
             await send_email(run.job.subject)
             await run.finish()
 
-        await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
+        await Worker(kv, emails, {"welcome": welcome}).run()
 
     - `handlers`: one for each kind of job in the queue. It calls `JobRun.finish`, or raises `Again` or `Park`.
       It needs a time limit of its own: a handler that hangs keeps its place and its partition until the worker stops.

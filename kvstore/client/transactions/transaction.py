@@ -29,11 +29,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import NamedTuple
+from typing import NamedTuple, overload
 
 from msgspec.structs import replace
 
-from kvstore.client.checks.arguments import bounds, check_int, checked_keys, deleted_prefix, lease_of
+from kvstore.client.checks.arguments import bounds, check_int, checked_keys, default_record, deleted_prefix, lease_of
 from kvstore.client.checks.async_with import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
@@ -73,7 +73,7 @@ class _RangeSeen(NamedTuple):
 
 
 class Transaction(AsyncBlock):
-    """One attempt at an optimistic transaction. `Client.transaction` makes it, for an `async with` block.
+    """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
     Only one task at a time may use it. After the block, only `revision`, `result` and `conflicted` can be used.
     """
@@ -126,25 +126,32 @@ class Transaction(AsyncBlock):
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    async def get(self, key: Key) -> Record | None:
-        """Return the record of one key as this transaction sees it, or `None`.
+    @overload
+    async def get(self, key: Key, default: None = None) -> Record | None: ...
+    @overload
+    async def get(self, key: Key, default: Value) -> Record: ...
+    async def get(self, key: Key, default: Value | None = None) -> Record | None:
+        """Return the record of one key as this transaction sees it, or `None`. For `default`, see `Client.get`.
 
-        If the transaction has written the key itself, the record has the new value, but still the old
+        If the transaction has written the key itself, the record contains the new value, but keeps the old
         `create_revision`, `mod_revision` and `version`. They are 0 if the key is new or was not read.
         """
         self._check_open()
         key = key_bytes(key)
+        missing = default_record(key, default)
         write = self._writes.get(key)
         if isinstance(write, Delete):
-            return None
+            return missing
         if isinstance(write, Put):
             return _as_written(write, self._known(key))
         base = await self._base(key)
         write = self._writes.get(key)
-        return base if not isinstance(write, Add) else _as_added(write, base)
+        if isinstance(write, Add):
+            return _as_added(write, base)
+        return missing if base is None else base
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
-        """Return what `get` returns for each of the keys, in their order. The reads are sent together."""
+        """Return the result of `get` for each key, in order. The reads are sent concurrently."""
         wanted = checked_keys("keys", keys)
         found: list[Record | None] = []
         while len(found) < len(wanted):
@@ -166,12 +173,11 @@ class Transaction(AsyncBlock):
         keys_only: bool = False,
         reverse: bool = False,
     ) -> RangeResult:
-        """Return the records of a range or prefix as this transaction sees them, with its own writes, in the order of
-        the keys.
+        """Return the records of a range or prefix in key order, including this transaction's own writes.
 
-        `start`, `end` and `prefix` are those of `Client.range`. With `limit` 0, all records are returned, however many
-        there are. `count` is the number of records returned. `more` says that there are more records than `limit`. The
-        commit does not check the records that were not read.
+        See `Client.range` for `start`, `end` and `prefix`. With `limit` 0, all records are returned, however many there
+        are. `count` is the number of records returned. `more` says that there are more records than `limit`. The commit
+        does not check the records that were not read.
         """
         self._check_open()
         start, end = bounds(start, end, prefix)
@@ -192,12 +198,12 @@ class Transaction(AsyncBlock):
     # --- writes: kept here until the commit ---------------------------------------------------------------------------
 
     def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` at the commit. `ttl` and `lease` are those of `Client.put`."""
+        """Set `key` to `value` at the commit. See `Client.put` for `ttl` and `lease`."""
         self._check_open()
         self._write(Put(key, value, lease_of(lease, ttl)))
 
     def delete(self, key: Key) -> None:
-        """Delete one key at the commit. If it is not there, nothing happens."""
+        """Delete one key at the commit. A missing key is ignored."""
         self._check_open()
         self._write(Delete(key))
 

@@ -94,7 +94,7 @@ class Gateway:
         address: str,
         encrypt: Callable[[Callable[[], asyncio.Protocol]], Callable[[], asyncio.Protocol]] | None = None,
     ) -> None:
-        """Listen at `address`. `encrypt` makes connections use TLS (`kvstore.accept_tls`). Raises `OSError`."""
+        """Listen at `address`. `encrypt` makes connections use TLS (`accept_tls`). Raises `OSError`."""
         host, port = split_address(address, port_min=0)
         loop = asyncio.get_running_loop()
         accept = self._accept if encrypt is None else encrypt(self._accept)

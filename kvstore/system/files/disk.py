@@ -9,10 +9,15 @@ All functions raise OSError, and may be called from any thread.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 
-_FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+_FULL_SYNC: int | None
+try:
+    import fcntl
+except ModuleNotFoundError:  # Windows, where the client needs this module for its cluster file
+    _FULL_SYNC = None
+else:
+    _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)
 # The errors of a file system that does not know the command, such as a network share. After any other error the data
 # may be lost, and an `fsync` that succeeds would hide that.
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
@@ -41,6 +46,8 @@ def sync_data(fd: int) -> None:
 
 def sync_directory(path: str) -> None:
     """Make the names in a directory durable. An empty path is the working directory."""
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
+        return
     fd = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync(fd)

@@ -79,7 +79,7 @@ class NodeContexts(Struct, frozen=True):
 class Kept(Generic[T]):
     """Something that was made from files. It is made again within a second when one of them has changed.
 
-        key = kvstore.Kept((path,), lambda: read_key(path), log.error)
+        key = Kept((path,), lambda: read_key(path), log.error)
         key.get()
 
     All files of certificates and secrets are read through this class. So none needs a restart.

@@ -24,7 +24,7 @@ def accept_tls(
 ) -> Callable[[], asyncio.Protocol]:
     """Return a protocol factory for `loop.create_server`, whose connections use TLS.
 
-        accept = kvstore.accept_tls(make_protocol, certificate="shop.pem")
+        accept = accept_tls(make_protocol, certificate="shop.pem")
         await loop.create_server(accept, "0.0.0.0", 443)
 
     Renewed files are taken up without a restart. `make_protocol()` is called when a handshake is complete.

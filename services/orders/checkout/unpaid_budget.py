@@ -25,7 +25,7 @@ import msgspec
 from msgspec.structs import asdict
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts.orders import PaymentFlow
 from services.contracts.shop import Budget
 from services.orders.order.order_store import OrderStore

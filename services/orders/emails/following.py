@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 
 import kvstore
+from kvstore import unstable
 from services.contracts.shop import OwnerMailKind
 from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
 from services.orders.records.damage import readable, report_damage
@@ -114,7 +115,7 @@ class NewsFollower:
         if stored is None:
             return Unsent()
         found = await readable(self._store, [stored], decode_unsent)
-        return found[0] if found else Unsent(kvstore.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
+        return found[0] if found else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
 
     async def _records_after(self, key: bytes) -> kvstore.RangeResult:
         while True:  # it repeats only after a stray record was moved away

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from kvstore import unstable
 from services.contracts.orders import HoldReason, Step
 from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, money_text
@@ -111,7 +112,7 @@ async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
     return raised | {_PARKED: now_ms()} if parked.records else raised
 
 
-async def summary_values(store: kvstore.Client, job: kvstore.Job, language: str, shop_url: str) -> dict[str, Any]:
+async def summary_values(store: kvstore.Client, job: unstable.Job, language: str, shop_url: str) -> dict[str, Any]:
     """Return the values of a summary, as `EXAMPLES` has them. They have no personal data. An order that staff have
     dealt with meanwhile is left out, so that nobody sends a parcel or a refund twice. Raises `KvError`."""
     news, topics = msgspec.convert(job.arguments["news"], dict[str, Orders]), []

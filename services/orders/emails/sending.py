@@ -26,7 +26,8 @@ from msgspec import convert
 from msgspec.structs import replace
 
 import kvstore
-from kvstore import Again, JobRun, Park
+from kvstore import Again, Park, unstable
+from kvstore.unstable import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
 from services.orders.emails.budget import HOUR_MS, EmailBudget, is_counted
@@ -96,7 +97,7 @@ class OrderEmails:
             await _finish_batch(run, [write for writes in left for write in writes])
 
     async def _try_first(
-        self, job: kvstore.Job, record: kvstore.Record | None, address: kvstore.Record | None
+        self, job: unstable.Job, record: kvstore.Record | None, address: kvstore.Record | None
     ) -> list[kvstore.Operation]:
         """Make the first attempt at an email of a batch, whose job is not stored. Unless the email is done, return the
         write of that job or of its dead letter."""
@@ -110,7 +111,7 @@ class OrderEmails:
             log.warning("email postponed", email_id=job.subject, why=type(error).__name__)
             return [_QUEUE.write(job)]
         if isinstance(failure, Park):
-            dead = kvstore.ParkedJob(job, failure.code, failure.detail, now_ms())
+            dead = unstable.ParkedJob(job, failure.code, failure.detail, now_ms())
             return [kvstore.Put(_QUEUE.parked_key(job.kind, job.subject), encode(dead))]
         due_ms = now_ms() + int(1000 * _QUEUE.pause_s(0))
         return [_QUEUE.write(replace(job, due_ms=due_ms, attempt=1, code=failure.code))]
@@ -127,7 +128,7 @@ class OrderEmails:
         await run.finish(success=writes)
 
     async def _send(
-        self, job: kvstore.Job, record: kvstore.Record | None, address: kvstore.Record | None
+        self, job: unstable.Job, record: kvstore.Record | None, address: kvstore.Record | None
     ) -> list[kvstore.Operation]:
         """Send an email about the order in `record`, unless it is outdated, or its receiver was erased or has got too
         many. If it has to wait, return the write of its job. Raises `NotSent`."""
@@ -172,7 +173,7 @@ class OrderEmails:
         await self._deliver(job.subject, kind, contact.email, language, values, files)
         return []
 
-    async def _send_summary(self, job: kvstore.Job) -> list[kvstore.Operation]:
+    async def _send_summary(self, job: unstable.Job) -> list[kvstore.Operation]:
         """Send a summary, if the owner still has an address, and something in it is still true. Raises `NotSent`."""
         owner = await read_owner(self._store)
         if owner.email:
@@ -204,14 +205,14 @@ class OrderEmails:
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 
-def job_of(email: DueEmail) -> kvstore.Job:
+def job_of(email: DueEmail) -> unstable.Job:
     """Return the job that an email has if it is not sent with its batch."""
     # The subject makes the Message-ID, and mailboxes drop a second email with the same.
     subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
     arguments = {"order": email.order_id, "mail": email.kind, "number": email.number, "detail": email.detail}
     if email.message is not None:
         arguments["message"] = email.message
-    return kvstore.Job(jobs.EMAIL_JOB, subject, now, now, arguments, traceparent=email.traceparent)
+    return unstable.Job(jobs.EMAIL_JOB, subject, now, now, arguments, traceparent=email.traceparent)
 
 
 async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
@@ -224,11 +225,11 @@ async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
             await asyncio.sleep(PAUSE_S)
 
 
-def _keys_of(job: kvstore.Job) -> tuple[bytes, bytes]:
+def _keys_of(job: unstable.Job) -> tuple[bytes, bytes]:
     return order_key(job.arguments["order"]), address_key(job.arguments["order"])
 
 
-def _failure(job: kvstore.Job, error: NotSent | OSError) -> Again | Park:
+def _failure(job: unstable.Job, error: NotSent | OSError) -> Again | Park:
     log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
     return job_failure(error)
 

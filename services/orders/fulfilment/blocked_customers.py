@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts import events
 from services.contracts.email_addresses import inbox_of
 from services.contracts.orders import ContactBody, HoldReason

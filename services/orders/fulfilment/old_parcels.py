@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts.states import ShipmentState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import kvstore
+from kvstore import unstable
 from services.contracts.email_addresses import inbox_of
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.order.contacts import read_ship_to
@@ -17,7 +18,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 
 
-async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: kvstore.JobRun) -> None:
+async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unstable.JobRun) -> None:
     """Move a declaration into its order. Leave it to staff, with an alert, if the order is unknown, has no email to
     acknowledge it to, or has reached its limit."""
     key, personal = declaration_key(int(run.job.subject)), personal_data(store, Service.ORDERS)

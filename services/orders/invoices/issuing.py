@@ -20,7 +20,8 @@ import structlog
 from msgspec.structs import astuple
 
 import kvstore
-from kvstore import Again, JobRun
+from kvstore import Again
+from kvstore.unstable import JobRun
 from services.contracts.invoices import DocumentKind, Summary, before_series
 from services.orders.invoices.contents import document_of
 from services.orders.order.order_store import OrderStore

@@ -24,7 +24,8 @@ from typing import Concatenate, Final, ParamSpec
 from msgspec.structs import replace
 
 import kvstore
-from kvstore import Again, JobRun
+from kvstore import Again
+from kvstore.unstable import JobRun
 from services.contracts.email_addresses import inbox_of
 from services.orders.order.contacts import read_ship_to
 from services.orders.records.orders import (

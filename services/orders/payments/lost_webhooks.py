@@ -15,7 +15,7 @@ from typing import Any, Final
 import structlog
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.reconciliation_rounds import BEGUN
 from services.orders.providers.provider import Changes, Provider, ProviderUnknown

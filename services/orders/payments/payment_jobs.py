@@ -27,7 +27,8 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from kvstore import Again, Job, JobRun, Park
+from kvstore import Again, Park
+from kvstore.unstable import Job, JobRun
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState

@@ -20,7 +20,7 @@ from itertools import pairwise
 from typing import Final
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts.states import OrderState
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
 from services.orders.records.damage import readable

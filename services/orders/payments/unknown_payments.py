@@ -17,7 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore
-from kvstore import Again, JobRun
+from kvstore import Again
+from kvstore.unstable import JobRun
 from services.contracts.shop import Alarm, UnknownPaymentBody
 from services.orders.providers.provider import (
     Books,

@@ -33,7 +33,7 @@ from typing import Final
 import msgspec
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts import events
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState

@@ -22,7 +22,7 @@ import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.shared.events.log import EventLog, moment_ms
 from services.shared.events.records import (
     Progress,

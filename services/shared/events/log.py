@@ -30,6 +30,7 @@ import msgspec
 import structlog
 
 import kvstore
+from kvstore import unstable
 from services.shared.events.envelope import UNREADABLE_TYPE, Event, sequence_of
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
@@ -132,7 +133,7 @@ class EventLog:
     async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
         """Return the time of the newest event that a backup has, in milliseconds, or 0 if it has none. `restored` is
         any record of that backup."""
-        end = kvstore.append_key(self.prefix, restored.mod_revision + kvstore.RESTORED_AHEAD)
+        end = unstable.append_key(self.prefix, restored.mod_revision + unstable.RESTORED_AHEAD)
         last = self.last_of(await store.range(self.prefix, end, limit=1, reverse=True))
         return 0 if last is None else moment_ms(last)
 

@@ -27,7 +27,7 @@ import aiohttp
 from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
-import kvstore
+from kvstore import unstable
 from services.shared.authorities import for_aiohttp
 from services.shared.http.slow_clients import SlowClients
 
@@ -161,7 +161,7 @@ class Server(web.Server):
 
         Raises `kvstore.StartupError` if one of the files cannot be used.
         """
-        self._accept = kvstore.accept_tls(
+        self._accept = unstable.accept_tls(
             self.connection,
             certificate=certificate,
             key=key,

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 import kvstore
-from kvstore import Job, ParkedJob
+from kvstore.unstable import Job, ParkedJob
 from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
 from services.shared.http.responses import json_response

@@ -13,8 +13,8 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-import kvstore
-from kvstore import Ending
+from kvstore import unstable
+from kvstore.unstable import Ending
 
 _OTHER: Final = "(other)"
 _INTERRUPTED: Final = "interrupted"
@@ -70,7 +70,7 @@ class WorkMetrics:
     def lease_lost(self) -> None:
         self._lost.inc()
 
-    def follow(self, worker: kvstore.Worker) -> None:
+    def follow(self, worker: unstable.Worker) -> None:
         """Take the lag from this worker. It also grows while the worker cannot see its jobs."""
 
         def lag_s() -> float:

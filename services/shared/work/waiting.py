@@ -13,7 +13,8 @@ from typing import Final
 from msgspec import Struct
 
 import kvstore
-from kvstore import Job
+from kvstore import unstable
+from kvstore.unstable import Job
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
@@ -80,7 +81,7 @@ async def run_now(
     return await command.run(store, prepare)
 
 
-async def _failed(store: kvstore.Client, queue: kvstore.Queue, kind: str, subject: str) -> tuple[kvstore.Record, Job]:
+async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str) -> tuple[kvstore.Record, Job]:
     """Return the record of a waiting job, and the job. Raises `Problem`: `not_found`, `contended`."""
     for _ in range(_RACES_MAX):
         records = [await store.get(key) for key in await queue.keys_of(store, kind, subject, _until_ms(queue))]
@@ -94,5 +95,5 @@ async def _failed(store: kvstore.Client, queue: kvstore.Queue, kind: str, subjec
     raise Problem("contended", f"Workers were trying {kind} {subject} each time it was read. Try again")
 
 
-def _until_ms(queue: kvstore.Queue) -> int:
+def _until_ms(queue: unstable.Queue) -> int:
     return now_ms() + int(queue.pause_max_s * 1000)

@@ -1,4 +1,4 @@
-"""Runs a service's background jobs: `kvstore.Worker` with the services' traces, metrics and log.
+"""Runs a service's background jobs: `unstable.Worker` with the services' traces, metrics and log.
 
 A handler runs in the trace of the request that caused its job. Its log lines and new jobs carry this trace. It passes
 `tracing.traceparent()` on to the systems that it calls.
@@ -14,7 +14,8 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 import kvstore
-from kvstore import Ending, JobRun
+from kvstore import unstable
+from kvstore.unstable import Ending, JobRun
 from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
@@ -25,14 +26,14 @@ Handler = Callable[[JobRun], Awaitable[None]]
 log = structlog.get_logger("services.work")
 
 
-class Worker(kvstore.Worker):
-    """One worker of a queue of `jobs.queue_of`. `options` are those of `kvstore.Worker`. At a stop, its jobs get as
+class Worker(unstable.Worker):
+    """One worker of a queue of `jobs.queue_of`. `options` are those of `unstable.Worker`. At a stop, its jobs get as
     long as the requests of a service, unless `stop_s` is given."""
 
     def __init__(
         self,
         store: kvstore.Client,
-        queue: kvstore.Queue,
+        queue: unstable.Queue,
         handlers: Mapping[str, Handler],
         *,
         metrics: WorkMetrics | None = None,
@@ -67,7 +68,7 @@ class Worker(kvstore.Worker):
             self._metrics.began(job.kind)
             try:
                 ending, code = await super().attempt(run)
-            except (kvstore.JobLost, kvstore.KvError) as error:
+            except (unstable.JobLost, kvstore.KvError) as error:
                 self._metrics.cut_off(job.kind)
                 interruption = error
             except BaseException:  # the lease is lost, or the process stops

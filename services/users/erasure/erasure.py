@@ -36,7 +36,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from kvstore import JobRun
+from kvstore.unstable import JobRun
 from services.contracts import events
 from services.contracts.credit import BalanceBody
 from services.contracts.email_addresses import normalise_email

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 import kvstore
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from demo.shoppers.ledger import Ledger
+from kvstore import unstable
 from services.contracts.orders import HoldReason
 from services.contracts.states import LIVE, PaymentState, RefundState
 from services.orders.order.order_store import OrderStore
@@ -163,12 +164,12 @@ async def pass_an_hour(store: kvstore.Client, within_s: float) -> None:
 
 
 async def _planned(
-    store: kvstore.Client, is_wanted: Callable[[kvstore.Job], bool]
-) -> list[tuple[kvstore.Record, kvstore.Job]]:
+    store: kvstore.Client, is_wanted: Callable[[unstable.Job], bool]
+) -> list[tuple[kvstore.Record, unstable.Job]]:
     found = [(record, _QUEUE.read(record)) async for record in store.scan(prefix=_QUEUE.jobs_prefix)]
     return [(record, job) for record, job in found if job is not None and job.due_ms > now_ms() and is_wanted(job)]
 
 
-async def _make_due(store: kvstore.Client, record: kvstore.Record, job: kvstore.Job) -> None:
+async def _make_due(store: kvstore.Client, record: kvstore.Record, job: unstable.Job) -> None:
     moved: list[kvstore.Operation] = [kvstore.Delete(record.key), _QUEUE.write(replace(job, due_ms=now_ms()))]
     await store.txn(compare=[kvstore.unchanged(record.key, record.mod_revision)], success=moved)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ import pytest
 import kvstore
 from kvstore import KvError, Put, Refused, SyncClient, Unavailable
 from kvstore.client.sync import SyncTransaction
+from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster
 
@@ -216,3 +219,38 @@ def test_a_script_ends_without_closing_its_client(endpoints: str, tmp_path: Path
     script = f"import kvstore; kvstore.connect_sync({endpoints!r}).put(b'a', b'1'); print('done')"
     run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=PATIENCE_S * 2)
     assert (run.stdout, run.stderr, run.returncode) == ("done\n", "", 0)
+
+
+WITHOUT_UNIX = """
+import asyncio, os, signal, socket, sys  # the standard library chooses its own imports by sys.platform
+
+sys.modules.update(dict.fromkeys("fcntl grp pty pwd resource syslog termios tty uvloop".split()))
+for module, names in {
+    os: "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK fdatasync fork fstatvfs geteuid getuid register_at_fork",
+    signal: "SIGHUP SIGKILL SIGPIPE SIGUSR1",
+    socket: "SO_REUSEPORT TCP_USER_TIMEOUT",
+}.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+
+import kvstore
+
+endpoints, folder = sys.argv[1:]
+with kvstore.connect_sync(endpoints, cluster_file=f"{folder}/state/cluster") as kv:
+    with kv.lock("a"), kv.watch("b") as changes:
+        kv.run_transaction(lambda txn: txn.put("b", "written"))
+        print(next(changes).record.text)
+    print(open(f"{folder}/state/cluster").read().strip() == kv.status().cluster_id)
+    for unix_only in (lambda: kv.backup(f"{folder}/backup"), lambda: kvstore.open_embedded_sync(folder).get("a")):
+        try:
+            unix_only()
+        except kvstore.StartupError as error:
+            print("only on Unix" in error.message)
+"""
+
+
+def test_the_client_needs_nothing_that_only_unix_has(endpoints: str, tmp_path: Path) -> None:
+    """Hide the parts of the standard library that Windows lacks. Windows itself is not tested."""
+    command = [sys.executable, "-c", WITHOUT_UNIX, endpoints, str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (done.stderr, done.stdout.split()) == ("", ["written", "True", "True", "True"])

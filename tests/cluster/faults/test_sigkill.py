@@ -22,8 +22,9 @@ from random import Random
 from msgspec import Raw
 
 import kvstore
-from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unavailable
+from kvstore import Client, OutcomeUnknown, Range, RangeResult, Unavailable
 from kvstore.protocol import codec
+from kvstore.unstable import NodeStatus
 from tests.cluster.histories import Ledger, everything, write
 from tests.support.length import length
 from tests.support.rig.cluster import Cluster

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore import Put, Refused, StartupError
+from kvstore import Put, Refused, StartupError, unstable
 from kvstore.backup.format import FORMAT, BackupWriter, End, Header, Leases, Records, SavedLease, read_backup
 from kvstore.backup.take import back_up
 from kvstore.protocol import versions
@@ -167,7 +167,7 @@ async def fill(path: Path, chance: Random, count: int = 300) -> None:
         await kv.put(b"empty", b"")
 
 
-async def backed_up(path: Path, file: Path) -> kvstore.BackupResult:
+async def backed_up(path: Path, file: Path) -> unstable.BackupResult:
     async with kvstore.open_embedded(path) as kv:
         with file.open("wb") as opened:
             return await back_up(kv, opened, "test")
@@ -575,7 +575,7 @@ async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
         assert (await kv.status()).cluster_id == recovered.cluster_id
         # The lost nodes may have given out the next revisions, so these are not used again.
         lost = before["state"]["revision"] + 1000
-        assert (await kv.append(b"log/", b"")).key == kvstore.append_key(b"log/", lost - 999 + RESTORED_AHEAD)
+        assert (await kv.append(b"log/", b"")).key == unstable.append_key(b"log/", lost - 999 + RESTORED_AHEAD)
         with pytest.raises(Refused, match="is compacted"):
             async with kv.watch(prefix=b"", from_revision=lost) as changes:
                 await anext(changes)

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import BackupResult, Client
+from kvstore import Client
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
 from kvstore.server import offline
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemChance, SystemFiles
+from kvstore.unstable import BackupResult
 
 
 def restored(file: Path, directory: Path) -> Path:

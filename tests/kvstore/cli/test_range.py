@@ -87,3 +87,13 @@ def test_tuples_are_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) ->
     assert (record["key"], record["key_encoding"], record["value"]) == ('("order", 9)', "tuple", "a")
     assert record["lease"]
     assert run(["get", "(order, 9)"]) == 2
+
+
+def test_a_uuid_is_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) -> None:
+    id = "f81d4fae-7dec-11d0-a765-00a0c91e6bf6"
+    put = {"key": [{"uuid": id}, {"base64": "eA=="}], "value": "a"}
+    (tmp_path / "txn").write_text(json.dumps({"success": [{"put": put}]}))
+    kv("txn", str(tmp_path / "txn"))
+    assert kv("range", f"(UUID('{id}'),)", "--prefix", "--keys-only")[0] == f'(UUID("{id}"), b"x")\n'
+    (tmp_path / "txn").write_text('{"success": [{"delete": {"start": [{}]}}]}')
+    assert run(["txn", str(tmp_path / "txn")]) == 2

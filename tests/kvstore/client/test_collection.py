@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore import Client, Position, RecordMismatch
+from kvstore import Client, Position, RecordMismatch, unstable
 from kvstore.client.collections.values import Values
 from kvstore.protocol.model import Record
 from tests.support.stores import embedded_store
@@ -225,7 +225,8 @@ def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
         found = inspect.getmembers(kind, inspect.isfunction)
         return {call: list(inspect.signature(made).parameters) for call, made in found if not call.startswith("_")}
 
-    assert calls(getattr(kvstore, f"Sync{name}")) == calls(getattr(kvstore, name))
+    classes = vars(kvstore) | vars(unstable)
+    assert calls(classes[f"Sync{name}"]) == calls(classes[name])
 
 
 @pytest.mark.parametrize(
@@ -261,3 +262,20 @@ async def test_an_append_below_an_appended_key_writes_nothing(kv: Client) -> Non
     with pytest.raises(ValueError, match="last part"):
         await posts.append("a comment", prefix=first)
     assert [item.key async for item in posts.scan()] == [first]
+
+
+def test_get_returns_the_default_only_for_a_missing_record(tmp_path: Path) -> None:
+    """The blocking calls run the asyncio ones, so this covers both."""
+    with kvstore.open_embedded_sync(tmp_path / "data") as kv:
+        notes = kv.collection("notes", str | None)
+        notes.put(1, None)
+        assert (notes.get(1, "none"), notes.get(2, "none"), notes.get(2)) == (None, "none", None)
+        assert kv.get(notes.key(1), "none").text == "null"
+        assert kv.get("missing", default="") == Record(b"missing", b"", 0, 0, 0)
+        with pytest.raises(TypeError, match="default must be str or bytes"):
+            kv.get(notes.key(1), 0)  # type: ignore[call-overload]
+        with kv.transaction() as txn:
+            assert (notes.within(txn).get(1, "none"), notes.within(txn).get(2, "none")) == (None, "none")
+            assert [txn.get(notes.key(number), "none").text for number in (1, 2)] == ["null", "none"]
+            notes.within(txn).delete(1)
+            assert (notes.within(txn).get(1, "none"), txn.get(notes.key(1), "none").text) == ("none", "none")

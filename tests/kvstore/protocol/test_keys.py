@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import itertools
 from typing import Any
+from uuid import UUID
 
 import pytest
 
-from kvstore import Compare, Position, Put, Range, Relation, Target, append_key
-from kvstore.protocol.keys import key_bytes, key_parts, parse_key, show_key
+from kvstore import Compare, Position, Put, Range, Relation, Target
+from kvstore.protocol.keys import key_bytes, key_parts, parse_key, part_end, show_key
+from kvstore.unstable import append_key
 
 # In the order in which they must sort.
 BYTES = [b"", b"\0", b"\0\0", b"\0\xff", b"\1", b"\1\1", b"\1\2", b"\2", b"'\"\\", b"\xfa", b"\xff"]
 TEXTS = ["", "\0", "\x1b[2J", '"', "', 1)", "ada", "ada\0x", "ada/x", "é", "\u202e", "\uffff", "\U0001f600"]
 INTEGERS = [-(2**256) + 1, -(2**64), -257, -256, -255, -1, 0, 1, 2, 10, 255, 256, 2**63, 2**256 - 1]
-PARTS: list[Any] = [*BYTES, *TEXTS, *INTEGERS]
+UUIDS = [UUID(int=number) for number in (0, 1, 2, 0x0102, 2**120, 2**128 - 1)]
+PARTS: list[Any] = [*BYTES, *TEXTS, *UUIDS, *INTEGERS]
 TUPLES = [key for first in PARTS for key in [(first,), (first, Position(7, 1)), *((first, part) for part in PARTS)]]
 
 
@@ -29,7 +32,22 @@ def test_no_part_is_the_beginning_of_another_one() -> None:
         assert not one.startswith(other)
 
 
+def test_nodes_find_the_end_of_each_part() -> None:
+    for part in PARTS:
+        assert part_end(key_bytes((part, "next")), 0) == len(key_bytes((part,)))
+
+
+def test_a_uuid_is_written_as_in_python() -> None:
+    id = UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6")
+    assert show_key(key_bytes((id, 1))) == '(UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"), 1)'
+    assert parse_key(repr((id, 1))) == key_bytes((id, 1))
+    assert show_key(b"\xfa\xffshort\0") == r'b"\xfa\xffshort\x00"'
+    with pytest.raises(ValueError, match="is not a key"):
+        parse_key('(UUID("f81d"),)')
+
+
 def test_the_encoding_never_changes() -> None:
+    assert key_bytes((UUID(bytes=b"\0\1abcdefghijklmn"),)) == b"\xfa\xff\1\1\1\2abcdefghijklmn\0"
     assert key_bytes(("é\0", b"\1", 256, -1)) == b"\xfa\xc3\xa9\1\1\0\xf9\1\2\0\xfb\x82\1\0\xfb\x7f\xfe"
     assert append_key(("log",), 42, 1) == key_bytes(("log", Position(42, 1))) == b"\xfalog\x000000000000000000042-0001"
 
@@ -52,7 +70,7 @@ def test_text_that_is_not_a_key(text: str) -> None:
 
 @pytest.mark.parametrize("key", [1, None, ["a"], bytearray(1), (1.0,), (True,), (None,), (("a",),), Position(1)])
 def test_types_that_cannot_be_sorted(key: Any) -> None:
-    with pytest.raises(TypeError, match="must be str, bytes or"):
+    with pytest.raises(TypeError, match="must be str, bytes"):
         Put(key, b"")
 
 

@@ -12,7 +12,6 @@ from msgspec import Raw
 from prometheus_client.exposition import generate_latest
 
 import kvstore
-from kvstore import PrefixSize
 from kvstore.client import sizes
 from kvstore.protocol import codec, model
 from kvstore.protocol.keys import key_bytes
@@ -27,6 +26,7 @@ from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import system_environment
 from kvstore.system.pauses import LoopPauses
+from kvstore.unstable import PrefixSize
 from tests.kvstore.server.fakes import RecordingLog
 from tests.support.fakes.virtual_time import VirtualTime
 

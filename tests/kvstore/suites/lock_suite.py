@@ -8,20 +8,10 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore import (
-    Client,
-    Delete,
-    DoneResult,
-    KvError,
-    OutcomeUnknown,
-    Put,
-    Record,
-    Refused,
-    Unavailable,
-    Watch,
-)
+from kvstore import Client, Delete, KvError, OutcomeUnknown, Put, Record, Refused, Unavailable, Watch
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
+from kvstore.unstable import DoneResult
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
 from tests.support.patience import PATIENCE_S
 

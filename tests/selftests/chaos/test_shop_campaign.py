@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from demo.sandbox.failures import Failure
 from demo.shoppers.command import ShoppersReport
+from kvstore import unstable
 from services.orders.providers.provider import Authorise, Capture, Operation, Succeeded, request_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -114,7 +115,7 @@ async def _is_under_way(store: kvstore.Client) -> None:
     await store.txn(success=[jobs.put(Service.USERS, "mail", "1-1")])
     assert await under_way(stores) == ["mail 1-1, attempt 0 []"]
     (record,) = (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records
-    failed = kvstore.Job("mail", "1-1", later_ms, 1, attempt=1, code="mailer_away")
+    failed = unstable.Job("mail", "1-1", later_ms, 1, attempt=1, code="mailer_away")
     await store.txn(success=[kvstore.Delete(record.key), jobs.queue_of(Service.USERS).write(failed)])
     assert await under_way(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
 

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 import kvstore
+from kvstore import unstable
 from services.contracts.events import ORDER_TYPES
 from services.contracts.orders import EventDetails
 from services.orders.records.orders import DECODERS, Part
@@ -23,7 +24,7 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return the writes of a draft. Fail if the order or one of its parts looks different without an event."""
     operations, before = draft.operations(), draft._before
     records = (
-        kvstore.Record(kvstore.append_key(one.prefix, 1), one.value, 1, 1, 1)
+        kvstore.Record(unstable.append_key(one.prefix, 1), one.value, 1, 1, 1)
         for one in operations
         if isinstance(one, kvstore.Append)
     )

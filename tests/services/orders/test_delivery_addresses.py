@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore import Job
+from kvstore.unstable import Job
 from services.orders.privacy import erasure
 from services.orders.privacy.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
 from services.orders.records.orders import Order, address_key, decode_order, order_key

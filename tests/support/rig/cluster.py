@@ -25,11 +25,12 @@ from pathlib import Path
 from types import TracebackType
 
 import kvstore
-from kvstore import Client, NodeStatus
+from kvstore import Client
 from kvstore.protocol import codec
 from kvstore.server.identity import meta_of
 from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
+from kvstore.unstable import NodeStatus
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.process import Process, python

@@ -5,19 +5,20 @@ from __future__ import annotations
 import msgspec
 
 import kvstore
+from kvstore import unstable
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 
-decode_job = msgspec.json.Decoder(kvstore.Job).decode
-decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
+decode_job = msgspec.json.Decoder(unstable.Job).decode
+decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 
 
-def run_of(store: kvstore.Client, service: Service, record: kvstore.Record) -> kvstore.JobRun:
+def run_of(store: kvstore.Client, service: Service, record: kvstore.Record) -> unstable.JobRun:
     """Return an attempt at the job of a record, by a worker that never loses its lease."""
     queue = queue_of(service)
-    return kvstore.JobRun(store, queue, record, kvstore.absent(queue.workers_prefix))
+    return unstable.JobRun(store, queue, record, kvstore.absent(queue.workers_prefix))
 
 
-def write_of(job: kvstore.Job) -> kvstore.Put:
+def write_of(job: unstable.Job) -> kvstore.Put:
     """Return the write of a job of the order service."""
     return queue_of(Service.ORDERS).write(job)

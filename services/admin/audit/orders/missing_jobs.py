@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-import kvstore
+from kvstore import unstable
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import waits
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
@@ -27,8 +27,8 @@ UNDECIDED: Final = ("authorising", "unknown", "requires_action", "voiding")
 _QUEUE: Final = queue_of(Service.ORDERS)
 JOBS: Final = _QUEUE.jobs_prefix
 PARKED: Final = _QUEUE.parked_prefix
-_decode_job = msgspec.json.Decoder(kvstore.Job).decode
-_decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
+_decode_job = msgspec.json.Decoder(unstable.Job).decode
+_decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 
 PARKED_REASON: Final = declare(
     "parked_reason", "Each dead letter has a reason from the documented list, and none has the reason `internal`."

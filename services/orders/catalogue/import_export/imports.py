@@ -32,6 +32,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
+from kvstore import unstable
 from services.contracts.catalogue.imports import FieldChange, ImportBody, ImportState, Remark
 from services.orders.catalogue.import_export.image_sources import image_sources
 from services.orders.catalogue.import_export.importer import Batch, Importer, Report, open_file
@@ -177,7 +178,7 @@ class Imports:
 
     # --- the job ------------------------------------------------------------------------------------------------------
 
-    async def run(self, job: kvstore.JobRun) -> None:
+    async def run(self, job: unstable.JobRun) -> None:
         """Import the rest of the file."""
         found, revision = await self.latest()
         if found is not None:  # the files of earlier imports, and of uploads that broke off

@@ -8,17 +8,18 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import kvstore
-from kvstore import Job, JobRun, ParkedJob
+from kvstore import unstable
+from kvstore.unstable import Job, JobRun, ParkedJob
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-QUEUE = kvstore.Queue(b"queue/")
+QUEUE = unstable.Queue(b"queue/")
 DONE = b"done/"
 Handler = Callable[[JobRun], Awaitable[None]]
 
 
 @asynccontextmanager
-async def running(*workers: kvstore.Worker) -> AsyncIterator[None]:
+async def running(*workers: unstable.Worker) -> AsyncIterator[None]:
     """Run the workers during the block. They must not end by themselves."""
     tasks = [asyncio.create_task(worker.run()) for worker in workers]
     try:
@@ -31,7 +32,7 @@ async def running(*workers: kvstore.Worker) -> AsyncIterator[None]:
 
 
 def working(store: kvstore.Client, count: int = 1, **handlers: Handler) -> Any:
-    return running(*(kvstore.Worker(store, QUEUE, handlers, stop_s=0) for _ in range(count)))
+    return running(*(unstable.Worker(store, QUEUE, handlers, stop_s=0) for _ in range(count)))
 
 
 async def counted(run: JobRun) -> None:

@@ -12,7 +12,8 @@ from typing import Any, NoReturn
 import pytest
 
 import kvstore
-from kvstore import JobRun, Park, Worker
+from kvstore import Park
+from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.helpers import DONE, QUEUE, all_done, count_of, counted, parked_in, running, working
 from tests.support.patience import PATIENCE_S
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore import Transaction, TypedJob
+from kvstore import Transaction, TypedJob, unstable
 from kvstore.client.queue.jobs import encode
 from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
@@ -41,10 +41,10 @@ async def test_no_queue_is_inside_another_one(store: kvstore.Client) -> None:
 
 
 async def test_old_jobs_go_on_once_and_other_records_stay(store: kvstore.Client) -> None:
-    old, new, plain = store.queue(OLD, int), store.queue("mails", int), kvstore.Queue(OLD)
+    old, new, plain = store.queue(OLD, int), store.queue("mails", int), unstable.Queue(OLD)
     await store.txn(success=[*map(old.put_op, range(300)), old.put_op(-1, delay_s=3600)])
-    dead = kvstore.Job("job", "f" * 32, 1, 1, value=msgspec.Raw(b"-2"))
-    await store.put(plain.parked_key("job", dead.subject), encode(kvstore.ParkedJob(dead, "internal", "", 1)))
+    dead = unstable.Job("job", "f" * 32, 1, 1, value=msgspec.Raw(b"-2"))
+    await store.put(plain.parked_key("job", dead.subject), encode(unstable.ParkedJob(dead, "internal", "", 1)))
     await store.put(OLD + b"begun/job/" + b"0" * 32, b"7")
     others = [plain.put("job", "of a plain queue"), kvstore.Put(("mails", "job/"), "1"), kvstore.Put(("mails", 1), "1")]
     await store.txn(success=others)

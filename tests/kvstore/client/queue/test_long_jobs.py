@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore import JobRun, SyncTransaction, Transaction, TypedJob, Worker
+from kvstore import SyncTransaction, Transaction, TypedJob, unstable
 from kvstore.client.transactions.intents import Attempts
+from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
     DONE,
     QUEUE,
@@ -281,12 +282,12 @@ async def test_a_suspect_runs_alone_and_a_stop_does_not_make_it_guilty(store: kv
     assert await count_of(store, b"_queue/") == 0
 
 
-async def put_suspect(store: kvstore.Client, queue: kvstore.Queue) -> None:
-    await store.txn(success=[queue.write(kvstore.Job("suspect", "a", 0, 0, attempt=1, code="interrupted"))])
+async def put_suspect(store: kvstore.Client, queue: unstable.Queue) -> None:
+    await store.txn(success=[queue.write(unstable.Job("suspect", "a", 0, 0, attempt=1, code="interrupted"))])
 
 
 async def test_a_suspect_runs_beside_no_job_of_another_queue_of_its_process(store: kvstore.Client) -> None:
-    other, held, events = kvstore.Queue(b"other/", partitions=1), Held(), list[str]()
+    other, held, events = unstable.Queue(b"other/", partitions=1), Held(), list[str]()
 
     async def suspect(run: JobRun) -> None:
         events.append(f"begins after {await count_of(store, DONE)}")
@@ -400,7 +401,7 @@ async def test_a_worker_that_cannot_work_gives_its_share_away_until_it_can(
         ahead_ms += 100 if client.failing else 0
         return QUEUE.clock_ms() + ahead_ms
 
-    worker = Worker(client, kvstore.Queue(QUEUE.prefix, clock_ms=hurried_ms), {"kind": counted})
+    worker = Worker(client, unstable.Queue(QUEUE.prefix, clock_ms=hurried_ms), {"kind": counted})
     async with working(store, kind=counted):
         await count_becomes(store, OWNERS, 16)
         client.failing = () if code == "access_denied" else failing
@@ -421,7 +422,7 @@ async def test_watches_that_fail_as_soon_as_they_stand_do_not_count_as_working(
 ) -> None:
     client: Any = Broken(store)
     client.failing, now_ms = ("events",), 1000
-    worker = Worker(client, kvstore.Queue(QUEUE.prefix, partitions=1, clock_ms=lambda: now_ms), {"kind": counted})
+    worker = Worker(client, unstable.Queue(QUEUE.prefix, partitions=1, clock_ms=lambda: now_ms), {"kind": counted})
     async with running(worker):
         await becomes(lambda: "the watch of jobs has ended" in caplog.text, "a failure")
         now_ms = 9000

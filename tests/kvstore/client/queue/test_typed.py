@@ -15,7 +15,7 @@ from typing import Any, cast
 import pytest
 
 import kvstore
-from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue
+from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue, unstable
 from kvstore.protocol.model import VALUE_BYTES_MAX
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -92,8 +92,8 @@ async def test_a_handler_that_has_lost_its_job_or_partition_writes_nothing(store
     await queue.put(1)
     (record,) = (await store.range(prefix="q/job/")).records
     fence = kvstore.unchanged("q/worker/owner/0", (await store.put("q/worker/owner/0", "")).revision)
-    run = kvstore.JobRun(store, kvstore.Queue(b"q/"), record, fence)
-    with pytest.raises(kvstore.JobLost):
+    run = unstable.JobRun(store, unstable.Queue(b"q/"), record, fence)
+    with pytest.raises(unstable.JobLost):
         await run._end_in_transaction(store, lambda txn: handler(txn, TypedJob("id", 1, 0)))
     assert (calls, await text_of(store, "effects")) == ([1], None)
 

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore import Job, JobRun, Worker
+from kvstore import unstable
+from kvstore.unstable import Job, JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
     DONE,
     QUEUE,
@@ -91,7 +92,7 @@ async def test_a_job_waits_for_its_time_and_can_be_cancelled(store: kvstore.Clie
         await counted(run)
 
     now_ms = 1000
-    queue = kvstore.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
+    queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
     await store.txn(success=[queue.put("kind", subject, due_ms=1020) for subject in ("never", "second")])
     async with running(Worker(store, queue, {"kind": handler})):
         await store.txn(success=[queue.put("kind", "first"), queue.put("kind", "third", due_ms=100_000)])
@@ -113,7 +114,7 @@ async def test_a_worker_keeps_more_than_a_thousand_jobs_open(store: kvstore.Clie
 
 
 async def test_a_backlog_is_bounded_is_read_from_a_cursor_and_holds_up_no_other_kind(store: kvstore.Client) -> None:
-    held, queue = Held(), kvstore.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
+    held, queue = Held(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
     await store.txn(success=[queue.put("slow", f"{number:03d}", once=True) for number in range(100)])
     await store.txn(success=[queue.put("quick", "behind the backlog")])
     requests = requests_of(store)
@@ -187,7 +188,7 @@ async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(
         [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
         await store.revoke_lease(lease)
         await becomes(lambda: len(runs) == 2, "the job has begun again")
-        with pytest.raises(kvstore.JobLost):
+        with pytest.raises(unstable.JobLost):
             await counted(runs[0])
         await counted(runs[1])
 
@@ -303,7 +304,7 @@ class Unsteady:
 async def test_each_effect_happens_once_while_workers_join_and_responses_are_late_or_lost(
     store: kvstore.Client, loses: bool
 ) -> None:
-    chance, queue = random.Random(1), kvstore.Queue(b"queue/", partitions=3)
+    chance, queue = random.Random(1), unstable.Queue(b"queue/", partitions=3)
     attempts: Counter[tuple[str, int]] = Counter()
 
     async def handler(run: JobRun) -> None:
@@ -344,7 +345,7 @@ async def test_a_worker_that_cannot_see_its_jobs_is_late_since_then(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     now_ms, failures, real = 1000, 0, getattr(store, call)
-    queue = kvstore.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
+    queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
 
     def failing(*arguments: Any, **options: Any) -> Any:
         nonlocal failures

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from kvstore import accept_tls
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway
+from kvstore.unstable import accept_tls
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET

@@ -1,4 +1,4 @@
-"""An aiohttp server whose connections use `kvstore.accept_tls`, on both event loops."""
+"""An aiohttp server whose connections use `accept_tls`, on both event loops."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from aiohttp import ClientSession, WSMsgType, web
 
-import kvstore
+from kvstore import unstable
 from tests.support.fakes.pki import Pki
 
 LARGE = bytes(range(256)) * 4000
@@ -35,7 +35,7 @@ async def use(pki: Pki) -> None:
     runner = web.AppRunner(app)
     await runner.setup()
     assert runner.server is not None
-    accept = kvstore.accept_tls(runner.server, certificate=pki.files("proxy").certificate)
+    accept = unstable.accept_tls(runner.server, certificate=pki.files("proxy").certificate)
     listener = await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)
     url = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     trusted = ssl.create_default_context(cafile=pki.files().ca)

@@ -18,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import kvstore
+from kvstore import unstable
 from kvstore.cli.certs import authority
 from kvstore.cli.certs.authority import Issued, issue, new_authority
 from kvstore.cli.main import run
@@ -117,7 +118,7 @@ async def test_a_client_does_not_take_a_server_for_a_node(pki: Pki) -> None:
     class Listening(asyncio.Protocol):
         data_received = got.append
 
-    accept = kvstore.accept_tls(Listening, certificate=pki.files("proxy").certificate)
+    accept = unstable.accept_tls(Listening, certificate=pki.files("proxy").certificate)
     async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
         url = f"kvstore://shop:{'s' * 32}@127.0.0.1:{server.sockets[0].getsockname()[1]}?ca={pki.files().ca}"
         async with kvstore.connect(url, timeout_s=PATIENCE_S) as kv:
@@ -133,9 +134,9 @@ def test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node(own: 
 
 
 def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
-    kvstore.accept_tls(asyncio.Protocol, certificate=pki.files("proxy").certificate)
+    unstable.accept_tls(asyncio.Protocol, certificate=pki.files("proxy").certificate)
     assert not caplog.text
-    kvstore.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
+    unstable.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
     assert "kvstore certs server" in caplog.text
 
 

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from kvstore import unstable
 from services.contracts.shop import Alarm, KnownShop
 from services.orders.emails import following
 from services.orders.emails.following import BATCH, NewsFollower
@@ -140,7 +141,7 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
 ) -> None:
     outbox = Outbox()
 
-    async def never_finish(run: kvstore.JobRun, **_: Any) -> None:
+    async def never_finish(run: unstable.JobRun, **_: Any) -> None:
         await asyncio.Event().wait()
 
     async def is_stuck() -> bool:
@@ -151,7 +152,7 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
     singles = [job_of(DueEmail(order_id, version, "order-paid")) for version in range(12 * BATCH, 260)]
     await store.txn(success=list(map(QUEUE.write, singles)))
     with monkeypatch.context() as patched:
-        patched.setattr(kvstore.JobRun, "finish", never_finish)
+        patched.setattr(unstable.JobRun, "finish", never_finish)
         async with sending(store, outbox):
             await until(is_stuck, PATIENCE_S, "all places are taken", poll_s=0.01)
     async with sending(store, outbox), sending(store, outbox):
@@ -227,9 +228,9 @@ async def test_small_batches_keep_all_connections_busy(store: kvstore.Client, or
 async def test_a_full_store_that_refuses_the_job_of_one_email_repeats_no_other(
     store: kvstore.Client, order_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    finish, refusals = kvstore.JobRun.finish, [kvstore.QuotaExceeded("full")]
+    finish, refusals = unstable.JobRun.finish, [kvstore.QuotaExceeded("full")]
 
-    async def finish_if_room(run: kvstore.JobRun, success: list[kvstore.Operation]) -> bool:
+    async def finish_if_room(run: unstable.JobRun, success: list[kvstore.Operation]) -> bool:
         if success and refusals:
             raise refusals.pop()
         return await finish(run, success=success)
@@ -240,7 +241,7 @@ async def test_a_full_store_that_refuses_the_job_of_one_email_repeats_no_other(
                 raise NotSent("mail_refused", "no")
             await super().send(mail)
 
-    monkeypatch.setattr(kvstore.JobRun, "finish", finish_if_room)
+    monkeypatch.setattr(unstable.JobRun, "finish", finish_if_room)
     await happen(store, order_id, range(3))
     await catch_up(store)
     async with sending(store, outbox := Picky()):

@@ -19,6 +19,7 @@ import pytest
 import kvstore
 from demo.sandbox.adapter import CARD
 from demo.seed.prices import INVOICING, TABLES
+from kvstore import unstable
 from services.admin.audit.run import audit
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
@@ -337,7 +338,7 @@ async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> 
     await store.txn(success=[job])
     record = await store.get(job.key)
     assert record is not None
-    await handler(kvstore.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
+    await handler(unstable.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
 
 
 async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_erasure(paid: PaidShop) -> None:

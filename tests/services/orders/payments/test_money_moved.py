@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.webhooks import Webhooks
+from kvstore import unstable
 from services.admin.audit.run import audit
 from services.orders.payments import reconciliation_rounds
 from services.orders.providers.provider import DeclineCode, Declined, Lookup, Result, Succeeded
@@ -327,7 +328,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
         await paid.did(paid.staff, f"{path}/1/deliver")
         await paid.stop_workers()
         monkeypatch.setattr(reconciliation_rounds, "ENDED_FOR_MS", 0)
-        job = kvstore.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
+        job = unstable.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
         await store.txn(success=[write_of(job)])
         record = await store.get(write_of(job).key)
         assert record is not None

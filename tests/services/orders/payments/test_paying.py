@@ -14,6 +14,7 @@ import kvstore
 from demo.sandbox import rules as sandbox_rules
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.records import ChargeStatus
+from kvstore import unstable
 from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Capture, Operation, ProviderRefused, request_key
@@ -428,7 +429,7 @@ async def test_a_customer_who_keeps_coming_back_causes_only_one_job(paid: PaidSh
     await paid.paid(order, "tok_requires_action")
     await paid.payment_becomes(order, "requires_action")
 
-    async def due() -> list[kvstore.Job]:
+    async def due() -> list[unstable.Job]:
         found = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         return [job for job in (decode_job(one.value) for one in found) if job.kind == "payment"]
 

@@ -26,7 +26,7 @@ from hypothesis.stateful import (
 
 import kvstore
 from demo.sandbox.adapter import CARD
-from kvstore import Job
+from kvstore.unstable import Job
 from services.admin.audit.findings import Findings
 from services.admin.audit.orders import orders as _declares_the_checks  # noqa: F401
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs

@@ -13,7 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
-from kvstore import Again, JobRun
+from kvstore import Again
+from kvstore.unstable import JobRun
 from services.shared.api.endpoints import Api, Call, get
 from services.shared.auth.tokens import Tokens
 from services.shared.serving import app as web_app

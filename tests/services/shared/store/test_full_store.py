@@ -13,8 +13,8 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
-from kvstore import JobRun
 from kvstore.cli.data.history import forget_history
+from kvstore.unstable import JobRun
 from services.shared.serving.app import operators_app
 from services.shared.store.owners import Service
 from services.shared.work import jobs

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from kvstore import Job, ParkedJob
+from kvstore.unstable import Job, ParkedJob
 from services.contracts.catalogue.products import QUANTITY_MAX
 from services.orders.checkout import carts
 from services.orders.records.orders import ShipTo

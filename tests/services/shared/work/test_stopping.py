@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 
 import kvstore
+from kvstore import unstable
 from services.shared.serving.background import beside
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -22,7 +23,7 @@ from tests.support.rig.process import Process
 async def test_the_jobs_of_a_service_end_while_its_last_requests_do(store: kvstore.Client) -> None:
     has_begun = asyncio.Event()
 
-    async def handler(run: kvstore.JobRun) -> None:
+    async def handler(run: unstable.JobRun) -> None:
         has_begun.set()
         await until(lambda: worker.share < 1)  # it has released its idle partition, so it is stopping
         await run.finish(success=[kvstore.Put("done", "")])

@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore import Job
+from kvstore import unstable
+from kvstore.unstable import Job
 from services.shared.store.idempotency import Idempotency, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -138,7 +139,7 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     """An order's expiry has its own time, and a parked job must be given back instead. Other subjects do not exist."""
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
-    parked = kvstore.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
+    parked = unstable.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
     await put(shop.store, expiry)
     await shop.store.put(jobs.queue_of(Service.ORDERS).parked_prefix + b"payment/8-1", msgspec.json.encode(parked))
     once = staff.once()

@@ -14,8 +14,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
-from kvstore import Again, JobRun, Park
+from kvstore import Again, Park, unstable
 from kvstore.client.queue.worker import LEASE_S
+from kvstore.unstable import JobRun
 from services.shared.http.in_flight import STATE
 from services.shared.serving.app import operators_app
 from services.shared.store.ids import now_ms
@@ -202,7 +203,7 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
         await told.becomes(lambda: told.value("jobs_lag_seconds") == 0.0, "no lag")
         assert told.value("jobs_running") == 0
         going_on.clear()
-        await store.txn(success=[jobs.queue_of(Service.ORDERS).write(kvstore.Job("kind", "old", due_ms, due_ms))])
+        await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
         await told.becomes(lambda: running == 3, "an old job running")
     # A job that was due when the lease ended is later now, even if the worker cannot see it.
     assert told.value("jobs_lag_seconds") >= 60.0

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 import kvstore
+from kvstore import unstable
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Part, Payment, decode_order
 from services.orders.rules.draft import FullOrder, full_order, other_parts, usual_keys
@@ -40,7 +41,7 @@ class Shelf:
                     assert least is None or number >= least, f"{key.decode()} would be {number}"
                     new = b"%d" % number
                 case kvstore.Append(prefix=prefix, value=value):
-                    key, new = kvstore.append_key(prefix, self.revision + 1), value
+                    key, new = unstable.append_key(prefix, self.revision + 1), value
                 case _:
                     raise AssertionError(f"no such operation here: {operation}")
             assert key not in written, f"{key!r} is written twice"

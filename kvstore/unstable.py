@@ -1,0 +1,74 @@
+"""Names that are not part of the stable API. Any release may change or remove them.
+
+Applications need only `import kvstore`. This module exists for the services in this repository, which are released
+together with the store. It contains:
+
+- the low-level queue that `Client.queue` is built on: `Queue`, `Worker` and the types of their jobs;
+- helpers for TLS servers, and for the keys and revisions that the store generates;
+- the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
+  attributes and methods that the stable API documents for these objects are stable, but the class names are not.
+"""
+
+from __future__ import annotations
+
+from kvstore.client.collections.collection import TransactionCollection
+from kvstore.client.queue.attempts import Ending, JobLost, JobRun
+from kvstore.client.queue.jobs import Job, ParkedJob, Queue
+from kvstore.client.queue.typed import QueueInTransaction
+from kvstore.client.queue.worker import Worker
+from kvstore.client.sync import SyncTransactionCollection
+from kvstore.protocol.model import (
+    RESTORED_AHEAD,
+    AccessKey,
+    AccessSecret,
+    BackupResult,
+    CompactResult,
+    DoneResult,
+    LeaseResult,
+    LeaseStatus,
+    Member,
+    NodeEvent,
+    NodeReport,
+    NodeStatus,
+    OperationResult,
+    PeerStatus,
+    PrefixSize,
+    SlowRequest,
+    append_key,
+    append_position,
+)
+from kvstore.system.tls.certificates import Kept
+from kvstore.system.tls.https import accept_tls
+
+__all__ = [
+    "RESTORED_AHEAD",
+    "AccessKey",
+    "AccessSecret",
+    "BackupResult",
+    "CompactResult",
+    "DoneResult",
+    "Ending",
+    "Job",
+    "JobLost",
+    "JobRun",
+    "Kept",
+    "LeaseResult",
+    "LeaseStatus",
+    "Member",
+    "NodeEvent",
+    "NodeReport",
+    "NodeStatus",
+    "OperationResult",
+    "ParkedJob",
+    "PeerStatus",
+    "PrefixSize",
+    "Queue",
+    "QueueInTransaction",
+    "SlowRequest",
+    "SyncTransactionCollection",
+    "TransactionCollection",
+    "Worker",
+    "accept_tls",
+    "append_key",
+    "append_position",
+]

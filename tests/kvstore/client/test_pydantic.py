@@ -1,0 +1,107 @@
+"""Pydantic models as the values of collections and queues."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr
+
+from kvstore import Client, Record, RecordMismatch, Transaction, TypedJob
+from kvstore.client.collections.values import Values
+from tests.support.stores import embedded_store
+
+
+class Line(BaseModel):
+    price: Decimal
+    weight: float | None = None
+
+
+class HeavyLine(Line):
+    pallets: int
+
+
+class Order(BaseModel):
+    model_config = ConfigDict(strict=True, extra="allow")
+
+    due: date = Field(alias="dueDate")
+    lines: list[Line]
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+LINE = Line(price=Decimal("1.10"))
+ORDER = Order.model_validate({"dueDate": date(2026, 1, 2), "lines": [LINE], "note": "extra"})
+
+
+@pytest.fixture
+async def kv(tmp_path: Path) -> AsyncIterator[Client]:
+    async with embedded_store(tmp_path / "data") as store:
+        yield store
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Order, ORDER),
+        (dict[str, list[Line | None]], {"a": [LINE, None]}),
+        (RootModel[Order | Line], RootModel[Order | Line](LINE)),
+    ],
+)
+def test_a_model_is_read_back(kind: object, value: object) -> None:
+    values: Values[object] = Values(kind)
+    assert values.decode(Record(b"k", values.encode(b"k", value), 1, 1, 1)) == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "error", "reason"),
+    [
+        (Line, {"price": "1"}, TypeError, "would be read back as Line"),
+        (Line, HeavyLine(price=Decimal(1), pallets=2), TypeError, "would be read back as Line"),
+        (Line, LINE.model_copy(update={"weight": "heavy"}), TypeError, "Line.weight: Input should be a valid number"),
+        (Line, Line(price=Decimal(1), weight=math.nan), ValueError, "weight` is nan"),
+        (Login, Login(password=SecretStr("secret")), ValueError, "password` is SecretStr"),
+        (Any, LINE, TypeError, "would be read back as {"),
+    ],
+)
+def test_a_model_that_would_change_is_refused(kind: object, value: object, error: type[Exception], reason: str) -> None:
+    with pytest.raises(error, match=reason):
+        Values[object](kind).encode(b"k", value)
+
+
+async def test_a_collection_validates_models_and_loses_no_field(kv: Client) -> None:
+    lines, id = kv.collection("lines", Line), UUID(int=7)
+    await lines.put(id, LINE)
+    assert [(item.key, item.value) async for item in lines.scan()] == [(id, LINE)]
+
+    await kv.put(lines.key(id), "{}")
+    with pytest.raises(RecordMismatch, match=r"Line\.price: Field required"):
+        await lines.get(id)
+
+    await kv.put(lines.key(id), '{"price": "1", "pallets": 2}')
+    async with kv.transaction() as txn:
+        await lines.within(txn).get(id)
+        with pytest.raises(RecordMismatch, match="pallets"):
+            lines.within(txn).put(id, LINE)
+
+
+async def test_a_handler_gets_a_model(kv: Client) -> None:
+    orders, handled = kv.queue("orders", Order), asyncio.Queue[Order]()
+
+    async def handle(_txn: Transaction, job: TypedJob[Order]) -> None:
+        handled.put_nowait(job.value)
+
+    await orders.put(ORDER)
+    async with asyncio.TaskGroup() as tasks:
+        worker = tasks.create_task(orders.work(handle))
+        assert await handled.get() == ORDER
+        worker.cancel()

@@ -1,0 +1,26 @@
+"""The names that 3.0.0 froze. Removing or renaming one requires a new major version."""
+
+from __future__ import annotations
+
+import kvstore
+from kvstore import unstable
+
+STABLE = """
+    AccessDenied Add AddResult Again Append AppendResult Change Client Collection CollectionWatch Compare Conflict
+    DeadLetter Delete DeleteResult Election Event InternalError Item ItemKey JobCounts Key KeyPart KvError Lease
+    LeaseNotFound Lock LockHeld NotANumber Operation OutOfRange OutcomeUnknown Page Park Position Put PutResult
+    QuotaExceeded Range RangeResult Record RecordExists RecordMismatch Refused Relation RevisionCompacted SortBy
+    StartupError SyncClient SyncCollection SyncCollectionWatch SyncElection SyncTransaction SyncTypedQueue SyncWatch
+    Target Transaction Txn TxnResult TypedJob TypedQueue Unavailable Value Watch absent connect connect_sync
+    key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present show_key
+    unchanged
+"""
+
+
+def test_the_stable_names_are_frozen() -> None:
+    assert sorted(kvstore.__all__) == STABLE.split()
+    assert [name for name in kvstore.__all__ if not hasattr(kvstore, name)] == []
+
+
+def test_unstable_names_cannot_be_imported_from_kvstore() -> None:
+    assert [name for name in unstable.__all__ if hasattr(kvstore, name)] == []
