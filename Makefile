@@ -17,30 +17,30 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "Every day"
-	@echo "  make run              start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
-	@echo "  make shop             start an empty shop of your own in ./my-shop. The first time: make shop EMAIL=you@example.com"
-	@echo "  make shop RESTORE=DIR rebuild ./my-shop from its backups, with KEYS=FILE and perhaps AT=2030-01-31T13:00:00Z"
-	@echo "                        Add TRIAL=1 to rehearse: that copy has no emails, webhooks, payments or backups"
-	@echo "  make check            lint, types, and the tests nearest to your change: usually under a minute"
-	@echo "  make test             lint, types, and all tests but those of tests/long.txt"
-	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
+	@echo "  make run              start three nodes and the demo shop at http://127.0.0.1:8000"
+	@echo "  make shop             start your own shop in ./my-shop. On the first run: make shop EMAIL=you@example.com"
+	@echo "  make shop RESTORE=DIR restore ./my-shop from its backups. Add KEYS=FILE, and optionally AT=2030-01-31T13:00:00Z"
+	@echo "                        Add TRIAL=1 to rehearse with a copy that has emails, webhooks, payments and backups disabled"
+	@echo "  make check            run lint, type checks and the tests nearest to your change (usually under a minute)"
+	@echo "  make test             run lint, type checks and all tests except those in tests/long.txt"
+	@echo "  make docs             build the documentation and the Python API reference in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
 	@echo "More ways to run and test"
 	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
-	@echo "  make lint             ruff and mypy"
-	@echo "  make verify NAME=shop a group of long campaigns, with random seeds: store, shop, deploy or redis. Without NAME, all"
-	@echo "  make verify NAME=fuzz one campaign (SIZE=5 SEED=7 OPTIONS='--who staff' change the run; NAME=--help lists all)"
-	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
-	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
-	@echo "  make bench            store, services and peers: one report with plots in build/bench (BENCH='report --quick' or 'compare HEAD')"
+	@echo "  make lint             run ruff and mypy"
+	@echo "  make verify NAME=shop run a group of long campaigns with random seeds: store, shop, deploy or redis (default: all)"
+	@echo "  make verify NAME=fuzz run one campaign (options: SIZE=5 SEED=7 OPTIONS='--who staff'; NAME=--help lists them all)"
+	@echo "  make sim              simulate clusters under faults (SEEDS=1000 runs that many; SEED=123 replays one and prints its events)"
+	@echo "  make chaos            inject faults into real nodes under load, and write a report (options: MINUTES=20 SEED=1)"
+	@echo "  make bench            benchmark the store, the services and their peers into build/bench (BENCH='report --quick' or 'compare HEAD')"
 	@echo
-	@echo "Debian packages (these ask for root)"
-	@echo "  make browser-deps     install Chromium, for the tests in the browser"
-	@echo "  make bench-deps       install the peers of the benchmarks: Caddy, etcd, PostgreSQL, Redis, wrk; and django-oscar into .venv"
+	@echo "Debian packages (require root)"
+	@echo "  make browser-deps     install Chromium for the browser tests"
+	@echo "  make bench-deps       install Caddy, etcd, PostgreSQL, Redis and wrk for the benchmarks, and django-oscar into .venv"
 
-# Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
-# The pip that comes with Python 3.11 needs twice as long as the one of constraints.txt. So that one is installed first.
+# Installs the store and the dependency groups named in $(1). pip's output is shown only when it fails.
+# The pinned pip is installed first, because the one that comes with Python 3.11 does not support --group.
 # pysyncobj comes as source, and is built in an environment of its own.
 # pip would compile the packages on one core, which is half of its time. compileall uses all cores, and
 # leaves out large folders of which little or nothing is imported.
@@ -51,18 +51,18 @@ define install
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
 	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
 	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
-	@echo "Installing .[$(1)] and what it needs into $(VENV)"
-	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[$(1)]'; } > $(VENV)/pip.log 2>&1 \
-	    || { cat $(VENV)/pip.log; exit 1; }
+	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
+	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[server]' $(addprefix --group=,$(1)); } \
+	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
 endef
 
 $(VENV)/installed-to-run: pyproject.toml constraints.txt
-	$(call install,server$(comma)shop)
+	$(call install,shop)
 
 $(VENV)/installed-to-test: pyproject.toml constraints.txt
-	$(call install,server$(comma)shop$(comma)traces$(comma)test$(comma)docs$(comma)bench)
+	$(call install,shop traces test docs bench)
 	@touch $(VENV)/installed-to-run
 
 $(VENV)/installed-to-audit: $(VENV)/installed-to-test
@@ -73,8 +73,6 @@ $(VENV)/installed-for-invoices: $(VENV)/installed-to-test
 
 $(VENV)/installed-for-peers: $(VENV)/installed-to-test
 	$(call install,oscar)
-
-comma := ,
 
 # `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run

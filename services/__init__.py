@@ -1,5 +1,6 @@
-"""The shop: a user service, an order service with its workers, and pages for browsers.
+"""The shop: a user service, an order service with its workers, and the web pages.
 
-You can run any number of each process, and each may be killed at any moment. A service keeps all its records in its own
-part of a store, and talks to another service only over HTTP. All of them use only the public API of `kvstore`.
+Each process can run in any number of instances, and can safely be killed at any time. A service stores its records
+under its own key prefix, and communicates with other services only over HTTP. All of them use only the public API of
+`kvstore`.
 """

@@ -40,8 +40,8 @@ class _Lazy(click.Group):
 def main() -> None:
     """The shop: a user service, an order service with its workers, the pages, and commands for operators.
 
-    You can run any number of each. `python -m services users` is the same as `python -m services.users`, and
-    `python -m services audit` the same as `python -m services.admin audit`.
+    You can run any number of instances of each process. `python -m services users` is the same as `python -m
+    services.users`, and `python -m services audit` the same as `python -m services.admin audit`.
     """
 
 

@@ -23,14 +23,16 @@ units_of() {
     esac
 }
 units=$(for part; do units_of "$part" || exit; done)
-extras=server,shop
-test "$*" != store || extras=server
+groups=--group=shop
+test "$*" != store || groups=
 
 mkdir -p "$version"
 cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services deploy "$version"
 chmod -R go+rX "$version"  # the checkout may be private
 python3 -m venv "$version/.venv"
-PIP_CONSTRAINT=constraints.txt "$version/.venv/bin/pip" install --quiet --use-pep517 "${version}[$extras]"
+pip_install() { "$version/.venv/bin/pip" install --quiet --constraint constraints.txt "$@"; }
+pip_install pip  # Debian 12's pip does not support --group
+pip_install --build-constraint constraints.txt "${version}[server]" $groups
 "$version/.venv/bin/python" -m compileall -q "$version/services"
 # CHECK names a Python module and its arguments. If it fails in the new version, the old version stays in use.
 test -z "${CHECK-}" || PYTHONPATH=$version "$version/.venv/bin/python" -P -m $CHECK

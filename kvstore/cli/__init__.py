@@ -1,1 +1,1 @@
-"""The `kvstore` command. Begin with `main.py`, whose `MODULES` says which file has which subcommand."""
+"""The `kvstore` command. Begin with `main.py`, whose `MODULES` maps subcommands to files."""

@@ -51,14 +51,14 @@ name_argument = click.argument("name", type=NodeName())
 
 @click.group(name="access")
 def group() -> None:
-    """Manage access keys, which say who a client is and what it may do.
+    """Manage access keys, which identify clients and define their permissions.
 
     \b
       kvstore access add ops --admin                       the first key: from now on, every client needs one
       kvstore access add reports --read order/ --read user/
       kvstore access list
 
-    Without any access key, every client may do everything.
+    Until the first key is created, every client has full access.
     """
 
 
@@ -72,12 +72,15 @@ def rights_options(command: F) -> F:
             "retention_s",
             type=Number(1, LEASE_TTL_MS_MAX // 1000),
             metavar="SECONDS",
-            help="With --append: allow leases there that still last for this time. Without it, no lease is allowed.",
+            help="With --append: allow leases that have at least this much time left. By default, leases are not "
+            "allowed.",
         ),
-        prefixes("--append", help="Allow to create these records, but never to change or delete them. Beats --write."),
-        prefixes("--write", help="Allow to put these records, but not to read them."),
-        prefixes("--read", help="Allow to read and watch these records."),
-        prefixes("--read-write", help="Allow to read and change these records."),
+        prefixes(
+            "--append", help="Allow creating these records, but not changing or deleting them. Overrides --write."
+        ),
+        prefixes("--write", help="Allow writing these records, but not reading them."),
+        prefixes("--read", help="Allow reading and watching these records."),
+        prefixes("--read-write", help="Allow reading and changing these records."),
     ):
         command = option(command)
     return encoding_option(command)
@@ -109,7 +112,7 @@ class _Rights:
 @click.option(
     "--certificate",
     is_flag=True,
-    help="Make no secret: the client shows a certificate with this name. `kvstore certs client NAME` makes one.",
+    help="Authenticate with a client certificate of this name instead of a secret. See `kvstore certs client`.",
 )
 @output_option
 @connection_options
@@ -133,10 +136,10 @@ def add(
       kvstore access add backup --read ''                  every record
       kvstore access add shop --read-write shop/ --append shop/audit/
 
-    The URL has the secret of the key. It is shown only once. Put the line into the environment of the program.
+    The URL contains the key's secret and is shown only once. Add the printed line to the program's environment.
 
-    The first key must be an admin key. From that moment on, every client needs a key. To change a running system
-    without a pause, create the key `anybody` first. It is for clients that show no key:
+    The first key must be an admin key. From that moment on, every client needs a key. To introduce keys without
+    downtime, first create the key `anybody`, which applies to clients without a key:
 
     \b
       kvstore access add anybody --admin                   as before: every client may do everything
@@ -224,12 +227,12 @@ def change(
     output: str,
     connection: Connection,
 ) -> None:
-    """Give an access key other rights. The options name all rights that it has from now on.
+    """Replace all rights of an access key with the given ones.
 
     \b
       kvstore access change shop --read-write order/
 
-    A right that is revoked is gone for every request that comes after this command, and watches that need it end.
+    The change applies to every later request, and ends watches that need a revoked right.
     """
     rights = _Rights(read, write, read_write, append, retention_s, encoding)
 
@@ -252,7 +255,7 @@ def change(
 @output_option
 @connection_options
 def remove(name: str, output: str, connection: Connection) -> None:
-    """Remove an access key, and end the connections of all clients that use it.
+    """Remove an access key, and disconnect its clients.
 
     \b
       kvstore access remove shop
@@ -274,8 +277,8 @@ def remove(name: str, output: str, connection: Connection) -> None:
     metavar="SECONDS",
     help="How long the old secret stays valid.",
 )
-@click.option("--finish", is_flag=True, help="End the old secret now.")
-@click.option("--undo", is_flag=True, help="End the new secret now, and keep the old one.")
+@click.option("--finish", is_flag=True, help="Invalidate the old secret now.")
+@click.option("--undo", is_flag=True, help="Invalidate the new secret now, and keep the old one.")
 @output_option
 @connection_options
 def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, connection: Connection) -> None:
@@ -283,7 +286,7 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
 
     \b
       kvstore access rotate shop                           give the new URL to all programs that use the key
-      kvstore access rotate shop --finish                  then end the old secret
+      kvstore access rotate shop --finish                  then invalidate the old secret
 
     Without --finish, the old secret expires after a day. If a secret was stolen, do both at once.
     """
@@ -353,7 +356,7 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     "--data-dir",
     required=True,
     type=AbsolutePath(exists=True, file_okay=False),
-    help="The data directory of the node that leads. The node need not be stopped.",
+    help="The leader's data directory. The node can keep running.",
 )
 @output_option
 @connection_options
@@ -363,11 +366,11 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
     \b
       kvstore access rescue --data-dir /var/lib/kvstore
 
-    Run this on the machine of the node that leads, as a user who may write into its data directory. The node creates
-    the key within a second. If it does not lead, repeat the command on another machine: the wish is forgotten after ten
+    Run this on the leader's machine, as a user with write access to its data directory. The node creates the key
+    within a second. If it is not the leader, repeat the command on another machine; the request expires after ten
     minutes.
 
-    Then use the printed URL to create a key with a good name, and remove this one.
+    Then use the printed URL to create a permanent key, and remove this one.
     """
     from kvstore.server.access.admin_keys import order
     from kvstore.system.env import SystemClock, SystemFiles

@@ -79,23 +79,33 @@ class Moment(click.ParamType[int]):
 identity_option = click.option(
     "--identity",
     type=AbsolutePath(exists=True, dir_okay=False),
-    help="The file with the private key of age. It decrypts the backup, and proves that it is authentic.",
+    help="The file containing the age private key, which decrypts and authenticates the backup.",
 )
 unauthenticated_option = click.option(
-    "--allow-unauthenticated", is_flag=True, help="Verify no signatures, for an encrypted backup of 2.0.0 or earlier."
+    "--allow-unauthenticated",
+    is_flag=True,
+    help="Skip signature verification, for an encrypted backup of 2.0.0 or earlier.",
 )
 
 
 @click.command()
 @click.argument("file", type=AbsolutePath(allow_dash=True))
-@click.option("--follow", is_flag=True, help="FILE is a directory: keep bases and all changes in it, until stopped.")
+@click.option(
+    "--follow",
+    is_flag=True,
+    help="Back up continuously into the directory FILE: full backups (bases) and every change.",
+)
 @click.option(
     "--keep", type=Duration(), default="7d", show_default=True, help="With --follow: how far back a restore can go."
 )
 @click.option(
-    "--base-every", type=Duration(), default="24h", show_default=True, help="With --follow: how often a base is made."
+    "--base-every",
+    type=Duration(),
+    default="24h",
+    show_default=True,
+    help="With --follow: how often to take a full backup.",
 )
-@click.option("--check", is_flag=True, help="Write nothing, but prove that FILE can be restored. Needs no cluster.")
+@click.option("--check", is_flag=True, help="Only verify that FILE can be restored. Does not need a cluster.")
 @identity_option
 @unauthenticated_option
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
@@ -106,7 +116,7 @@ unauthenticated_option = click.option(
     envvar="KVSTORE_WRITE_KEYS",
     help="Encrypt and sign with this key. May be repeated. It is a secret, so prefer the variable KVSTORE_WRITE_KEYS.",
 )
-@click.option("--print-write-key", is_flag=True, help="FILE has a private key of age: print its write key.")
+@click.option("--print-write-key", is_flag=True, help="Print the write key for the age private key in FILE.")
 @click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
 @click.option("--labels", is_flag=True, help="With --follow: keep the last word from a pipe in the manifest.")
 @output_option
@@ -127,7 +137,7 @@ def backup(
     output: str,
     connection: Connection,
 ) -> None:
-    """Write the data of a running cluster to a file, once or all the time.
+    """Back up a running cluster, once or continuously.
 
     \b
       kvstore backup shop.backup
@@ -136,19 +146,18 @@ def backup(
       kvstore backup --follow backups
       kvstore backup --check backups
 
-    The file holds all records and leases, as they are at one revision. It does not hold older revisions, sessions and
-    members. Only you can read it: keep it so, because it holds everything, or encrypt it with --write-key. The cluster
-    stays in use meanwhile. --timeout is for each page of records.
+    The file contains all records and leases at one revision, but no history, sessions or members. It is readable only
+    by you; keep it private, or encrypt it with --write-key. The cluster stays available during the backup. --timeout
+    applies to each page of records.
 
-    FILE appears when it is complete and on the disk. Until then it is called FILE.*.part. If the command was killed,
-    you can delete that file.
+    The backup is written to FILE.*.part, and renamed when it is complete and synced to disk. If the command was
+    killed, you can delete the partial file.
 
     If FILE is -, the backup goes to standard output, and the summary to standard error. After an error that output is
-    incomplete, and `kvstore restore` refuses it. A shell only tells you of the error with `set -o pipefail`.
+    incomplete, and `kvstore restore` refuses it. Use `set -o pipefail` to detect the error in a pipeline.
 
     With --follow, the command saves each change within a second, so that `kvstore restore --at` can go back to any
-    moment. It waits for a cluster that is unavailable, and after a restart it goes on where it was. SIGTERM or Ctrl-C
-    ends it.
+    moment. It waits while the cluster is unavailable, and resumes after a restart. Stop it with SIGTERM or Ctrl-C.
 
     \b
     Exit code 0: done.
@@ -157,7 +166,7 @@ def backup(
     Exit code 3: no node could be read to the end.
     Exit code 5: the directory is in use, or belongs to another cluster.
 
-    After an error, FILE is as it was, unless the message says otherwise.
+    After an error, FILE is unchanged, unless the message says otherwise.
     """
     modes = {
         "--print-write-key": {"print_write_key"},
@@ -297,25 +306,28 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
 @click.command()
 @click.argument("file", type=AbsolutePath(exists=True, allow_dash=True))
 @click.option(
-    "--at", "at_ms", type=Moment(), help="Of a directory: the state at this time, such as 2030-01-31T13:00:00Z."
+    "--at",
+    "at_ms",
+    type=Moment(),
+    help="For a directory: restore the state at this time, such as 2030-01-31T13:00:00Z.",
 )
-@click.option("--revision", type=Integer(0), help="Of a directory: the state at this revision.")
+@click.option("--revision", type=Integer(0), help="For a directory: restore the state at this revision.")
 @click.option(
-    "--chain", type=Integer(1), help="Of a directory with a gap: use only this part of it. --check lists the chains."
+    "--chain", type=Integer(1), help="For a directory with a gap: use only this chain. --check lists the chains."
 )
 @click.option(
     "--take-key",
     "taken_keys",
     multiple=True,
     metavar="NAME",
-    help="Of a directory: also restore this access key, as the backup last saw it. May be repeated.",
+    help="For a directory: also restore this access key, as the backup last saw it. May be repeated.",
 )
 @click.option(
     "--ignore-later",
     "ignored",
     multiple=True,
     metavar="NAME",
-    help="Of a directory: restore this access key or certificate as it was at the moment. May be repeated.",
+    help="For a directory: restore this access key or certificate as it was at the restored time. May be repeated.",
 )
 @click.option(
     "--name",
@@ -325,7 +337,7 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
     "--data-dir",
     required=True,
     type=AbsolutePath(file_okay=False),
-    help="The directory to make. It must be empty or missing.",
+    help="The directory to create. If it exists, it must be empty.",
 )
 @click.option(
     "--peers",
@@ -351,7 +363,7 @@ def restore(
     cluster_token: str | None,
     output: str,
 ) -> None:
-    """Make a data directory from a backup.
+    """Create a data directory from a backup.
 
     For a store inside your program, `kvstore.open_embedded("shop.data")`:
 
@@ -364,8 +376,8 @@ def restore(
     \b
       kvstore restore backups --at 2030-01-31T13:00:00Z --data-dir shop.data
 
-    You get the access keys of that moment, but a key that was removed later stays removed. So do later revocations,
-    new secrets and losses of rights. Keys that were made later are only listed, because a thief may have made them.
+    Access keys are restored as of that time, but later removals, revocations, rotations and reductions of rights
+    still apply. Keys created later are listed but not restored, because an intruder may have created them.
 
     For a cluster of one node:
 
@@ -374,16 +386,16 @@ def restore(
       kvstore serve --name n1 --data-dir d1 --listen 127.0.0.1:7411 --client-listen 127.0.0.1:7421
 
     For a cluster of several nodes, run `kvstore restore` on each machine, with the same FILE, --peers and
-    --cluster-token. Then start the nodes with `kvstore serve`. When all of them run, the new cluster gets an id of its
-    own, so nodes of another cluster cannot join it by mistake. It names the cluster of the backup as its ancestor.
+    --cluster-token. Then start the nodes with `kvstore serve`. Once all of them are running, the cluster gets a new
+    id, so that nodes of another cluster cannot join it by mistake. It records the original cluster as its ancestor.
 
     \b
     Exit code 0: done.
-    Exit code 1: FILE is damaged, is not signed with your key or does not have that state, or a disk failed.
+    Exit code 1: FILE is damaged, is not signed with your key or does not contain that state, or a disk failed.
     Exit code 2: wrong usage.
     Exit code 5: the directory is not empty or is in use, or the name is not valid.
 
-    After an error, the directory is as it was, unless the message says what to remove first.
+    After an error, the directory is unchanged, unless the message says what to remove first.
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage
@@ -507,9 +519,9 @@ def verify(output: str, connection: Connection) -> int:
     \b
       kvstore verify
 
-    This compares the records of all members at one revision. A replica that differs from most others is damaged. Remove
-    it with `kvstore leave`, empty its data directory, and add it again with `kvstore join`. If there is no majority for
-    one content, all replicas are shown as different: then start more replicas, and verify again. --timeout is for each
+    This compares the records of all members at one revision. A replica that differs from the majority is damaged.
+    Remove it with `kvstore leave`, empty its data directory, and add it again with `kvstore join`. If no majority
+    agrees, all replicas are reported as different; start more replicas and verify again. --timeout applies to each
     page of records.
 
     \b
@@ -570,7 +582,7 @@ def _row(replica: ReplicaDigest) -> tuple[str, ...]:
 
 @click.command()
 @click.argument("data_dir", type=AbsolutePath(exists=True, file_okay=False))
-@click.option("--digest", is_flag=True, help="Also hash and count all records. The more records, the longer it takes.")
+@click.option("--digest", is_flag=True, help="Also hash and count all records. This is slow for a large store.")
 @output_option
 def inspect(data_dir: str, digest: bool, output: str) -> None:
     """Describe the data directory of a stopped node.
@@ -611,34 +623,34 @@ def _text(value: object) -> str:
 
 @click.command()
 @click.argument("data_dir", type=AbsolutePath(exists=True, file_okay=False))
-@click.option("--name", required=True, help="The name of the node, to make sure that it is the right directory.")
+@click.option("--name", required=True, help="The node's name, as a check that this is the right directory.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--replay", is_flag=True, help="Also apply the log now, and name each entry before it is applied.")
+@click.option("--replay", is_flag=True, help="Also apply the log now, and print each entry before applying it.")
 @click.option(
     "--skip-entry",
     "skipped",
     type=click.IntRange(min=1),
     multiple=True,
     metavar="INDEX",
-    help="Replay the log without this entry. For an entry that stops every node. May be given several times.",
+    help="Skip this log entry, if it crashes every node. May be repeated.",
 )
 @output_option
 def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[int, ...], output: str) -> None:
-    """Make a new cluster from one surviving node.
+    """Create a new cluster from one surviving node.
 
     \b
       kvstore recover d1 --name n1
 
-    This is the last resort, when a majority of the nodes is lost for good, or when one entry of the log stops every
+    This is the last resort, when a majority of the nodes is permanently lost, or when one log entry crashes every
     node. The node becomes the only member of a new cluster.
 
     \b
-    What you have to know before:
-    - Acknowledged writes that never reached this node are LOST. Nobody can tell which.
+    Before you run it:
+    - Acknowledged writes that never reached this node are LOST. There is no way to list them.
     - Writes in this node's log that were never acknowledged take effect.
     - Never start a node of the old cluster again. This node refuses it, but a majority of old nodes would be the old
       cluster once more. Add new, empty nodes with `kvstore join`.
-    - If several nodes survive, take the one with the most complete log. `kvstore inspect` shows it: compare the last
+    - If several nodes survive, use the one with the most complete log. `kvstore inspect` shows it: compare the last
       term first, then the last index.
 
     \b

@@ -26,9 +26,7 @@ Responses = list[tuple[Member, NodeStatus | KvError]]
 
 
 @click.command()
-@click.option(
-    "--digest", is_flag=True, help="Also hash all records of each node. The more records, the longer it takes."
-)
+@click.option("--digest", is_flag=True, help="Also hash all records of each node. This is slow for a large store.")
 @output_option
 @connection_options
 def status(digest: bool, output: str, connection: Connection) -> int:
@@ -38,8 +36,8 @@ def status(digest: bool, output: str, connection: Connection) -> int:
       kvstore status
       kvstore status --output json
 
-    If the cluster can be used, the exit code is 0, even if a node is down. Otherwise it is 3, and standard error says
-    why.
+    If the cluster is available, the exit code is 0, even if a node is down. Otherwise it is 3, and standard error
+    says why.
     """
     timeout_s = connection.timeout_s if digest else min(_STATUS_TIMEOUT_S, connection.timeout_s)
 
@@ -74,14 +72,14 @@ def status(digest: bool, output: str, connection: Connection) -> int:
 @output_option
 @connection_options
 def health(output: str, connection: Connection) -> int:
-    """Say whether the cluster can be used.
+    """Check whether the cluster is available.
 
     \b
       kvstore health
       kvstore health --timeout 60            wait for a cluster that is starting
 
     It commits a write that changes no record. If that succeeds, the exit code is 0, even if a node is down, behind,
-    stalled or damaged: the output names such nodes, and all alarms about replicas. Otherwise the exit code is 3, after
+    stalled or damaged: the output lists such nodes and all replica alarms. Otherwise the exit code is 3, after
     --timeout seconds.
     """
 
@@ -202,13 +200,12 @@ force_option = click.option(
 @output_option
 @connection_options
 def leave(name: str, force: bool, output: str, connection: Connection) -> None:
-    """Take a node out of the cluster.
+    """Remove a node from the cluster.
 
     \b
       kvstore leave n3
 
-    The node may be alive or dead. If it leads, another node becomes the leader first. If it runs, its process ends by
-    itself.
+    The node may be alive or dead. If it is the leader, it first transfers leadership. If it is running, it exits.
 
     If too few of the other nodes are alive for a majority, nothing changes, and the exit code is 1.
     """
@@ -269,7 +266,7 @@ def member() -> None:
 @output_option
 @connection_options
 def list_(output: str, connection: Connection) -> None:
-    """List the members, and which of them have a vote.
+    """List the members, and show which are voters.
 
     \b
       kvstore member list
@@ -290,7 +287,7 @@ def list_(output: str, connection: Connection) -> None:
 @output_option
 @connection_options
 def remove(name: str, force: bool, output: str, connection: Connection) -> None:
-    """Take a node out of the cluster, like `kvstore leave`.
+    """Remove a node from the cluster, like `kvstore leave`.
 
     \b
       kvstore member remove n3
@@ -305,13 +302,13 @@ def remove(name: str, force: bool, output: str, connection: Connection) -> None:
 @output_option
 @connection_options
 def promote(name: str, output: str, connection: Connection) -> None:
-    """Give a learner its vote.
+    """Promote a learner to a voter.
 
     \b
       kvstore member promote n4
 
-    If the leader cannot reach the learner, or if the learner lacks too much of the log, nothing changes, and the exit
-    code is 1.
+    If the leader cannot reach the learner, or if the learner is too far behind, nothing changes, and the exit code is
+    1.
     """
     members = connection.call(lambda client: client.member_promote(name))
     _show_members(f"{name} has a vote", members, output)
@@ -328,8 +325,8 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
       kvstore transfer-leader                the node with the most complete log
       kvstore transfer-leader n2
 
-    If NAME is not a member or has no vote, the exit code is 1. If NAME cannot be reached or does not take over in time,
-    the exit code is 3, and the old leader stays.
+    If NAME is not a member or not a voter, the exit code is 1. If NAME cannot be reached or does not take over in
+    time, the exit code is 3, and the leader does not change.
     """
 
     async def transfer(client: Client) -> str:

@@ -18,13 +18,17 @@ from kvstore.system.descriptors import raise_limit
 
 @click.command()
 @click.option(
-    "--listen", default=defaults.CONSOLE_ADDRESS, show_default=True, metavar="HOST:PORT", help="Where browsers connect."
+    "--listen",
+    default=defaults.CONSOLE_ADDRESS,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="The address to listen on for browsers.",
 )
 @endpoints_option
 @click.option(
     "--certificate",
     type=AbsolutePath(exists=True, dir_okay=False),
-    help="PEM file: serve with TLS. `kvstore certs server` makes one.",
+    help="Serve TLS with this PEM certificate. See `kvstore certs server`.",
 )
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
 @click.option(
@@ -40,9 +44,7 @@ from kvstore.system.descriptors import raise_limit
     help="Visitors without an access key use the client certificate in --endpoints. RISK: every user of this machine "
     "gets its rights.",
 )
-@click.option(
-    "--insecure", is_flag=True, help="Send the secrets of visitors to nodes on other machines, even without TLS."
-)
+@click.option("--insecure", is_flag=True, help="Send visitors' secrets to nodes on other machines, even without TLS.")
 def console(
     listen: str,
     endpoints: str,
@@ -58,8 +60,8 @@ def console(
       kvstore console
       kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
 
-    It shows nodes, alarms, events, records, sizes and slow requests, and changes none of them. Each visitor signs in
-    with an access key, and has exactly its rights. An access key in --endpoints is not used.
+    The console is a read-only view of nodes, alarms, events, records, sizes and slow requests. Each visitor signs in
+    with an access key and gets that key's rights. An access key in --endpoints is ignored.
     """
     from kvstore.console.app import serving  # slow to import, and `kvstore --help` does not need it
     from kvstore.console.sessions import Sessions

@@ -6,7 +6,7 @@ The exit codes are stable, so scripts can rely on them:
     1    refused: nothing changed, and the same command would fail again
     2    wrong usage of this command
     3    unavailable: nothing changed, and the same command may succeed later (`status`, `health`: the cluster is)
-    4    outcome unknown: the change may have taken effect, or a part of it; look before you repeat it
+    4    outcome unknown: the change may have taken effect, or a part of it; check before you retry
     5    cannot start: a node refused to start, or a package is not installed
     6    not found: `get` found no such key
     7    done, but the output could not be written
@@ -53,7 +53,7 @@ Exit codes:
   1    refused: nothing changed, and the same command would fail again
   2    wrong usage
   3    unavailable: nothing changed; try again later
-  4    outcome unknown: the change may have taken effect; look before you repeat it
+  4    outcome unknown: the change may have taken effect; check before you retry
   5    a node refused to start, or a package is missing
   6    no such key
   7    done, but the output could not be written

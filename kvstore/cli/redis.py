@@ -29,16 +29,16 @@ from kvstore.system.tls.https import accept_tls
     default=REDIS_ADDRESS,
     show_default=True,
     metavar="HOST:PORT",
-    help="Where Redis clients connect.",
+    help="The address to listen on for Redis clients.",
 )
 @endpoints_option
 @click.option(
     "--certificate",
     type=AbsolutePath(exists=True, dir_okay=False),
-    help="PEM file: serve with TLS. `kvstore certs server` makes one.",
+    help="Serve TLS with this PEM certificate. See `kvstore certs server`.",
 )
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
-@click.option("--auth", "needs_auth", is_flag=True, help="Clients on this machine also need an access key.")
+@click.option("--auth", "needs_auth", is_flag=True, help="Require an access key from local clients too.")
 @click.option("--http-listen", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here, without TLS.")
 @click.pass_context
 def redis(
@@ -50,14 +50,14 @@ def redis(
     needs_auth: bool,
     http_listen: str | None,
 ) -> None:
-    """Serve Redis's protocol. Everything is kept in the cluster.
+    """Run a Redis-compatible gateway to the cluster.
 
     \b
       kvstore redis
       redis-cli SET greeting hello
 
-    Let all programs use one of these processes, and run a second one on another machine as a standby. To copy the keys
-    of a Redis server, see `kvstore redis import --help`.
+    All data is stored in the cluster. Point all programs at one gateway, and run a second one on another machine as a
+    standby. To copy the keys of a Redis server, see `kvstore redis import --help`.
     """
     if context.invoked_subcommand is not None:
         if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):

@@ -49,8 +49,10 @@ class Failure(Struct, frozen=True):
     metavar="HOST:PORT",
     help="The gateway of the store, which `kvstore redis` starts. It may also be a URL.",
 )
-@click.option("--match", type=BYTES, default="*", metavar="PATTERN", help="Copy only keys that fit, such as 'user:*'.")
-@click.option("--replace", "replaces", is_flag=True, help="Replace keys that the store has already.")
+@click.option(
+    "--match", type=BYTES, default="*", metavar="PATTERN", help="Copy only keys that match a pattern, such as 'user:*'."
+)
+@click.option("--replace", "replaces", is_flag=True, help="Replace keys that already exist in the store.")
 @output_option
 def import_(source: str, target: str, match: str, replaces: bool, output: str) -> int:
     """Copy the keys of a Redis server into the store.
@@ -60,15 +62,15 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
       kvstore redis import redis://10.0.0.5:6379 --match 'user:*'     from all databases
       REDIS_URL=redis://:PASSWORD@10.0.0.5:6379/0 kvstore redis import
 
-    Keys go into the database with the same number, and keep their time to live. If the store has a key already, it
-    keeps its own. So if the command was ended, run it again, and it goes on. Nothing changes in the Redis server.
+    Keys go into the database with the same number, and keep their time to live. Existing keys are skipped, so you can
+    resume an interrupted import by running it again. The Redis server is not modified.
 
-    Programs may use the Redis server meanwhile. But if they change a key that was copied already, the store does not
-    get the change. So stop them before the last copy.
+    Programs can use the Redis server during the import, but changes to keys that were already copied are missed. Stop
+    the programs before the final import.
 
     \b
-    Exit code 0: the store has all keys.
-    Exit code 1: some keys could not be copied, or a server has refused to go on. The output says why.
+    Exit code 0: all keys are in the store.
+    Exit code 1: some keys could not be copied, or a server refused to continue. The output says why.
     Exit code 3: a server cannot be reached. Run the same command again later.
     """
     transfers: list[Transfer] = []

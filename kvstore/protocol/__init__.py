@@ -1,4 +1,4 @@
-"""The common language of clients and nodes: requests, results, errors, limits and versions, and their bytes.
+"""The protocol between clients and nodes: requests, results, errors, limits, versions and their encoding.
 
-Begin with `model.py`, which has the requests and results. `codec.py` has the frames that carry them.
+Begin with `model.py`, which defines the requests and results. `codec.py` defines the frames that carry them.
 """

@@ -1,4 +1,4 @@
-"""Consensus: elections, log replication, linearizable reads and membership. It does not look inside the entries.
+"""Consensus: elections, log replication, linearizable reads and membership. Entries are opaque to this package.
 
 Begin with `node.py`. `guard.py` checks each message before `engine.py` (pysyncobj) sees it. `model/fsm.py` is the
 interface to the state machine.

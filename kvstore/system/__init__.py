@@ -1,1 +1,2 @@
-"""The operating system: clocks, files, sockets, threads. Begin with `env.py`, whose interfaces the simulation fakes."""
+"""Operating system access: clocks, files, sockets and threads. Begin with `env.py`, which defines the interfaces that
+the simulation replaces."""

@@ -1,8 +1,7 @@
 """The version of this program, and what to install if a package is missing.
 
-A plain installation brings the client and its commands. Nodes, embedded stores and the commands that work on their
-files need the extra `server`. Advice always names a checkout or a wheel: in the public index, the name kvstore belongs
-to another project.
+A plain installation contains the client and its commands. Nodes, embedded stores and the commands that work on their
+files need the `server` extra. The distribution is named kvstore-raft, because kvstore on PyPI is an unrelated project.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ def version() -> str:
     from importlib import metadata  # slow to import, and few need it
 
     try:
-        return metadata.version("kvstore")
+        return metadata.version("kvstore-raft")
     except metadata.PackageNotFoundError:
         return ""
 
@@ -33,7 +32,7 @@ def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
     if package in ("", "kvstore"):
         return None
     return StartupError(
-        f"this needs the package {package}, which is not installed. In the checkout of kvstore, type: pip install "
-        "'.[server]'. If you have a wheel instead, type: pip install './FILE.whl[server]'",
+        f"this needs the package {package}, which is not installed. Run: pip install 'kvstore-raft[server]'. "
+        "In a checkout, run: pip install '.[server]'",
         code="not_installed",
     )

@@ -1,4 +1,4 @@
-"""Commands for operators. No service needs them to run. Begin with `command.py`.
+"""Commands for operators. The services do not depend on them. Begin with `command.py`.
 
-`audit/` is the auditor, `rights.py` has the rights of each access key, and `own_shop/` is `make shop`.
+`audit/` is the auditor, `rights.py` defines the rights of each access key, and `own_shop/` implements `make shop`.
 """

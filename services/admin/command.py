@@ -24,7 +24,7 @@ from services.shared.store.owners import Service
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """Commands for operators. No service needs them to run."""
+    """Commands for operators. The services do not depend on them."""
 
 
 main.command_class = Command
@@ -37,14 +37,15 @@ main.command_class = Command
     "--provider",
     "providers",
     multiple=True,
-    help="Also check the books of this payment provider: its name, or module:function. Repeat it for several.",
+    help="Also check the books of this payment provider: its name, or module:function. May be repeated.",
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The limit of the order service. If that has over three processes, multiply it by their number. 0: no limit.",
+    help="The order service's limit. If the service runs more than three processes, multiply it by their number. 0: "
+    "no limit.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
-@click.option("--list-checks", is_flag=True, help="List the checks, and run none.")
+@click.option("--list-checks", is_flag=True, help="List the checks without running them.")
 def audit(
     endpoints: str,
     users_endpoints: str,
@@ -55,8 +56,8 @@ def audit(
 ) -> None:
     """Check all orders, payments, stock and accounts.
 
-    The auditor checks that all records of both services agree with each other. The shop may be in use meanwhile: the
-    auditor reads each store as it was at one revision.
+    The auditor checks that all records of both services are consistent. The shop can stay open, because the auditor
+    reads a snapshot of each store.
 
     Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
     """
@@ -80,12 +81,12 @@ def audit(
 @main.command("reconcile-credit")
 @endpoints_option("audit")
 @users_endpoints_option("users")
-@click.option("--apply", is_flag=True, help="Make the changes, and open store credit. Without this, only print them.")
+@click.option("--apply", is_flag=True, help="Apply the changes and unlock store credit. By default, only print them.")
 def reconcile_credit(endpoints: str, users_endpoints: str, apply: bool) -> None:
-    """Make store credit agree with the orders, after a restore.
+    """Reconcile store credit with the orders after a restore.
 
-    It reads the orders with the access key of the auditor (--endpoints). It writes the credit with the access key of
-    the user service (--users-endpoints). The shop may be in use meanwhile, and you can run the command again.
+    It reads the orders with the auditor's access key (--endpoints), and writes the credit with the user service's key
+    (--users-endpoints). The shop can stay open, and the command is safe to repeat.
     """
     from services.admin.reconcile_credit import run_reconciliation
 
@@ -95,7 +96,7 @@ def reconcile_credit(endpoints: str, users_endpoints: str, apply: bool) -> None:
 @main.command("check-overlay")
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 def check_overlay(folder: Path) -> None:
-    """Name the mistakes in your own templates and translations."""
+    """Check your own templates and translations for errors."""
     from services.admin.check_overlay import check_folder
 
     check_folder(folder)
@@ -106,15 +107,21 @@ def check_overlay(folder: Path) -> None:
 @click.argument("provider")
 @click.option("--card", default="", help="The token of a test card that succeeds, if the provider takes tokens.")
 @click.option("--declined-card", default="", help="The token of a test card that is declined.")
-@click.option("--amount", type=click.IntRange(4), default=1000, show_default=True, help="Each payment, in minor units.")
+@click.option(
+    "--amount",
+    type=click.IntRange(4),
+    default=1000,
+    show_default=True,
+    help="The amount of each payment, in minor units.",
+)
 @click.option("--currency", default="EUR", show_default=True, help="The currency of the payments.")
 def check_provider(provider: str, card: str, declined_card: str, **options: Any) -> None:
     """Test the adapter of a payment provider.
 
-    PROVIDER is a name, or module:function. The tests make about 15 payments, so use a test account. If a payment needs
-    a customer, its address is printed, and you pay there.
+    PROVIDER is a name, or module:function. The tests make about 15 payments, so use a test account. If a payment
+    needs customer action, the command prints a URL at which you complete it.
 
-    Exit codes: 0 the adapter keeps the contract; 1 it does not.
+    Exit codes: 0 the adapter passes the tests; 1 it fails.
     """
     from services.admin.check_provider import run_checks
     from services.orders.providers.loading import load_providers
@@ -128,13 +135,13 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
 @click.argument("programs", nargs=-1, metavar="[PROGRAM]…")
 @click.option(
     "--secrets", "directory", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY",
-    help="Prove the keys by secrets, and not by certificates. Each is in a private file here, with the name of its "
-    "program. The file is made if it is missing. A URL names it: kvstore://host:port?secret_file=FILE",
+    help="Authenticate with secrets instead of certificates. Each secret is a private file in this directory, named "
+    "after its program and created if missing. Refer to it with kvstore://host:port?secret_file=FILE",
 )  # fmt: skip
 @click.option("--drop-old", is_flag=True, help="Revoke the rights that only older versions needed.")
 @click.option(
     "--service", type=click.Choice(["users", "orders"]),
-    help="This cluster is only for one service. Make the keys of the programs that use it.",
+    help="Create only the keys needed on a cluster that is dedicated to this service.",
 )  # fmt: skip
 def access(
     endpoints: str, programs: tuple[str, ...], service: str | None, directory: Path | None, drop_old: bool
@@ -144,10 +151,10 @@ def access(
     \b
       python -m services access                    users, orders, worker, pages, audit, backup
       python -m services access redis              only the key of this program
-      python -m services access --service users    if users has this cluster for itself
+      python -m services access --service users    on the user service's own cluster
 
-    It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights
-    that the new version needs. At the end, run it with --drop-old.
+    It needs the URL of an admin key. Run it again before each upgrade to add the rights that the new version needs.
+    After the upgrade, run it with --drop-old.
     """
     from services.admin.access_keys import give_access
     from services.admin.rights import PROGRAMS, RIGHTS
@@ -170,10 +177,15 @@ def access(
     "--currency", default="", show_default="that of the shop's shipping or products, or EUR",
     help="The currency of the prices, unless the file names one.",
 )  # fmt: skip
-@click.option("--encoding", default="", show_default="found from the file", help="Such as shift_jis or cp1251.")
+@click.option(
+    "--encoding",
+    default="",
+    show_default="found from the file",
+    help="The file's encoding, such as shift_jis or cp1251.",
+)
 @click.option(
     "--images", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Look for each image in this folder first, by the name of its file.",
+    help="Look for each image in this folder first, by file name.",
 )  # fmt: skip
 @click.option(
     "--image-network", "image_networks", multiple=True, callback=parsed_networks,
@@ -181,12 +193,12 @@ def access(
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")
 def import_products(endpoints: str, file: Path, **options: Any) -> None:
-    """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
+    """Import products from a CSV file exported by Shopify, WooCommerce or this shop.
 
-    The shop may be in use meanwhile. You can run the command again: it doubles nothing, and keeps stock that orders
-    have changed. Each refused row is printed with its reason, and the other rows are imported.
+    The shop can stay open. Repeating an import creates no duplicates, and preserves stock that orders have changed.
+    Each rejected row is printed with its reason, and the other rows are imported.
 
-    Exit codes: 0 all rows are imported; 1 rows were refused, or the import failed or broke off.
+    Exit codes: 0 all rows are imported; 1 rows were rejected, or the import failed or was interrupted.
     """
     from services.admin.import_export import run_import
 

@@ -1,3 +1,3 @@
-"""The types that several services use: request and response bodies, states, addresses and currencies. Nothing here
-reads a store. Begin with `states.py` (the state machines) and `orders.py`.
+"""Types shared between services: request and response bodies, states, addresses and currencies. Nothing here reads a
+store. Begin with `states.py` (the state machines) and `orders.py`.
 """

@@ -37,9 +37,9 @@ def provider_options(command: F) -> F:
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
-        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own."
-        " Repeat it for several. The service and its workers need the same ones. Default: bank_transfer, if"
-        " BANK_TRANSFER_INSTRUCTIONS is set.",
+        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own. May "
+        "be repeated. The service and its workers need the same ones. Default: bank_transfer, if "
+        "BANK_TRANSFER_INSTRUCTIONS is set.",
     )(command)
 
 
@@ -56,13 +56,13 @@ def provider_options(command: F) -> F:
 )  # fmt: skip
 @click.option(
     "--language", envvar="SHOP_LANGUAGE", default="en", show_default=True,
-    help="The language of the products' texts, such as de or zh. The search ignores the endings of its words.",
+    help="The language of the products' texts, such as de or zh. Search uses it for stemming.",
 )  # fmt: skip
 @provider_options
 @click.option(
     "--return-origin", "return_origins", envvar="RETURN_ORIGINS", multiple=True,
-    help="A site such as https://app.example, to which customers may come back after a payment. Those of --shop-url"
-    " and --cors-origin are always allowed. Repeat it for several.",
+    help="A site such as https://app.example, to which customers may return after a payment. Those of --shop-url and "
+    "--cors-origin are always allowed. May be repeated.",
 )  # fmt: skip
 @click.option(
     "--pay-within-minutes",
@@ -76,12 +76,12 @@ def provider_options(command: F) -> F:
     type=click.IntRange(1),
     default=Limits().order_units,
     show_default=True,
-    help="The most units of one product in an order.",
+    help="The maximum quantity of one product in an order.",
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The most cards of one customer that may be declined in an hour. An IP address may have five times as"
-    " many. 0: no limit.",
+    help="The maximum number of declined cards per customer and hour. The limit per IP address is five times as high. "
+    "0: no limit.",
 )  # fmt: skip
 def main(
     users_url: str,
@@ -96,23 +96,23 @@ def main(
     webhook_networks: tuple[IPv4Network | IPv6Network, ...],
     **options: Any,
 ) -> None:
-    """Run the order service: from products to returns.
+    """Run the order service.
 
     It serves products, stock, carts, orders, payments, shipments and returns. It needs a store, a `worker`, and a
-    payment provider. It takes the tokens of the user service, and goes on while that is unavailable. To try it, type
-    `make run`, and open http://127.0.0.1:8002/docs.
+    payment provider. It accepts the user service's tokens, and keeps working while that service is unavailable. To
+    try it, type `make run`, and open http://127.0.0.1:8002/docs.
 
     \b
     Variables:
       KVSTORE_URL                  the store of this service
-      KVSTORE_CLUSTER_FILE         a file that keeps the id of that store
+      KVSTORE_CLUSTER_FILE         a file that records that store's cluster id
       MAIL_URL                     the SMTP server and the sender: see docs/shop/emails.md
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
       USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
       SHOP_TIME_ZONE               such as Europe/Berlin, the same for all processes. Default: UTC
       PAYMENT_PROVIDERS            instead of --provider, with spaces between the names
-      BANK_TRANSFER_INSTRUCTIONS   your bank account, as customers read it
+      BANK_TRANSFER_INSTRUCTIONS   your bank account, as shown to customers
     """
     from services.orders.app import Settings, create_app
     from services.orders.emails.template_values import EXAMPLES
@@ -151,7 +151,7 @@ def main(
     type=click.IntRange(min=0),
     default=20,  # two calls to a provider that take their full time. The files in deploy/ kill a process after 30 s
     show_default=True,
-    help="After SIGTERM, running jobs get this long to end.",
+    help="After SIGTERM, wait this long for running jobs to finish.",
 )
 def worker(
     endpoints: str,
@@ -163,10 +163,10 @@ def worker(
 ) -> None:
     """Run a worker for background work.
 
-    Workers charge and refund payments, and let unpaid orders expire. Without a worker, no order gets paid.
+    Workers charge and refund payments, and expire unpaid orders. Without a worker, no order gets paid.
 
     A worker is a part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
-    secrets of the payment providers.
+    payment provider secrets.
     """
     from services.orders.providers.loading import default_providers, load_providers
     from services.orders.worker import Listener, run_worker
@@ -181,10 +181,10 @@ def worker(
 @main.command("rotate-master-key")
 @endpoints_option("orders")
 def rotate_master_key(endpoints: str) -> None:
-    """Protect the personal data of this service with a new master key.
+    """Rotate the master key for this service's personal data.
 
-    No record has to be encrypted again, and running processes go on. If you keep the key in the variable
-    ORDERS_MASTER_KEY or in a key management service, first make a new key there.
+    Records do not need to be re-encrypted, and the service keeps running. If you keep the key in the variable
+    ORDERS_MASTER_KEY or in a key management service, first create a new key there.
     """
     from services.orders.migrations import MIGRATIONS
     from services.shared.customer_keys import rotate_master_key as rotate

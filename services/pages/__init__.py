@@ -1,1 +1,1 @@
-"""The pages for browsers. docs/shop/pages.md shows them, and `routing.py` says how a page is made."""
+"""The storefront and the back office. `routing.py` explains how to write a page; see also docs/shop/pages.md."""

@@ -18,12 +18,12 @@ from services.shared.serving.serve import check_service_url, is_loopback, load_f
 @serving_options(8000)
 @click.option("--users-url", default=USERS_URL, show_default=True, help="Address of the user service.")
 @click.option("--orders-url", default=ORDERS_URL, show_default=True, help="Address of the order service.")
-@click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
+@click.option("--public-url", default="", help="The public URL of the pages, if they are behind a proxy.")
 @overlay_option
 @click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
     "--cache/--no-cache", default=True,
-    help="Keep lists, product pages and legal texts in memory for a few seconds. Images are kept in either case.",
+    help="Cache lists, product pages and legal texts for a few seconds. Images are always cached.",
 )  # fmt: skip
 @click.option(
     "--file-cache", type=Path, envvar="PAGES_FILE_CACHE", show_envvar=True, metavar="DIRECTORY",
@@ -44,18 +44,18 @@ def main(
     extension: str,
     **options: Any,
 ) -> None:
-    """Run the pages for browsers: the shop and the back office.
+    """Run the web pages: the storefront and the back office.
 
     They need both services, and ask the store only for its status. To try them, type `make run`.
 
     \b
     Variables:
-      KVSTORE_URL           the cluster with whose clock the pages compare their own
-      KVSTORE_CLUSTER_FILE  a file that keeps its id
+      KVSTORE_URL           the cluster against which the pages check their clock
+      KVSTORE_CLUSTER_FILE  a file that records its cluster id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
       SHOP_TIME_ZONE        such as Europe/Berlin, the same for all processes. Default: UTC
 
-    Start both services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one
+    Start both services with --trusted-proxy and the address of this machine. Otherwise they treat all visitors as one
     client.
     """
     from services.pages.app import checked_site, create_app

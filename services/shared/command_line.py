@@ -107,7 +107,7 @@ def users_endpoints_option(key: str) -> Callable[[F], F]:
         "--users-endpoints",
         envvar="KVSTORE_USERS_URL",
         callback=with_own_key,
-        help="The store of the user service, if it has its own. Then --endpoints is that of the order service. "
+        help="The store of the user service, if it is separate; --endpoints is then the order service's store. "
         "Without this option, KVSTORE_USERS_URL is used if it is set.",
     )
 
@@ -128,8 +128,8 @@ def allowance_option(default_kib: int) -> Callable[[F], F]:
         type=click.IntRange(0, 1_000_000_000),
         default=default_kib,
         show_default=True,
-        help="The most that one customer may have this service store in a day, in KiB. 0: no limit. An order of ten"
-        " products takes some 5 KiB, and any other change 1 or 2. Each worker process counts for itself.",
+        help="The daily storage quota per customer and worker process, in KiB. 0: no limit. An order of ten products "
+        "takes about 5 KiB, and other changes take 1 or 2.",
     )
 
 
@@ -170,23 +170,23 @@ def serving_options(default_port: int) -> Callable[[F], F]:
             envvar="SHOP_RATE_LIMIT",
             show_default=True,
             show_envvar=True,
-            help="The rate limit of one signed-in user, or of one address without a user. 0 turns it off. Each worker"
-            " process counts for itself.",
+            help="The rate limit per signed-in user, or per IP address for anonymous requests. 0: no limit. Each "
+            "worker process counts separately.",
         )(command)
         command = click.option(
             "--workers",
             type=click.IntRange(1, WORKERS_MAX),
             default=1,
             show_default=True,
-            help="Number of processes that share this port. Use one for each core that the service may have.",
+            help="Number of processes that share this port. Use one per core available to the service.",
         )(command)
         command = click.option(
             "--trusted-proxy",
             "trusted_proxies",
             multiple=True,
-            help="Address or network of proxies whose X-Forwarded-For header is believed, such as 127.0.0.1 or"
-            " 10.0.0.0/8. May be repeated. The proxy must set this header, and not only pass it on."
-            " SHOP_TRUSTED_PROXIES adds more, separated by spaces.",
+            help="Address or network of proxies whose X-Forwarded-For header is trusted, such as 127.0.0.1 or "
+            "10.0.0.0/8. May be repeated. The proxy must set this header, not just forward it. SHOP_TRUSTED_PROXIES "
+            "adds more, separated by spaces.",
         )(command)
         command = click.option("--insecure", is_flag=True, help=INSECURE_HELP)(command)
         command = click.option(
@@ -196,7 +196,7 @@ def serving_options(default_port: int) -> Callable[[F], F]:
             "--certificate",
             default="",
             metavar="FILE",
-            help="Speak https, with this certificate (PEM). A renewed file is taken up without a restart.",
+            help="Serve HTTPS with this PEM certificate. A renewed file is reloaded without a restart.",
         )(command)
         command = click.option("--access-log/--no-access-log", default=True, help="Log each request.")(command)
         command = click.option("--port", type=click.IntRange(0, 65535), default=default_port, show_default=True)(

@@ -24,8 +24,8 @@ def missing_packages_explained() -> Iterator[None]:
             raise
         sys.exit(
             f"error [not_installed]: the package {missing.name} is not installed for {sys.executable}. After `make "
-            "run`, type: .venv/bin/python -m services. To install it for this Python, type in the checkout: "
-            "pip install --editable '.[shop]'"
+            "run`, use: .venv/bin/python -m services. To install it for this Python, run in the checkout (with pip "
+            "25.1 or newer): pip install --editable . --group shop"
         )
 
 

@@ -65,14 +65,14 @@ from services.users.erasure.retention import Retention
 )  # fmt: skip
 @click.option(
     "--second-factor/--no-second-factor", default=True, show_default=True,
-    help="Demand a second factor of staff and admins. Turn this off only for tests, or to try the shop.",
+    help="Require two-factor authentication for staff and admins. Turn this off only for tests, or to try the shop.",
 )  # fmt: skip
 @click.option(
     "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."
 )
 @click.option(
     "--credit-per-day", type=click.IntRange(0), default=GRANTED_PER_DAY, show_default=True,
-    help="The most new store credit for all customers in a day, in minor units of each currency.",
+    help="The daily limit on new store credit across all customers, in minor units of each currency.",
 )  # fmt: skip
 def main(
     store_credit: bool,
@@ -96,14 +96,14 @@ def main(
     \b
     Variables:
       KVSTORE_URL           the store of this service
-      KVSTORE_CLUSTER_FILE  a file that keeps the id of that store
+      KVSTORE_CLUSTER_FILE  a file that records that store's cluster id
       MAIL_URL              the SMTP server and the sender: see docs/shop/emails.md
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
       USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets
       STORE_CREDIT_SECRET   verifies requests for store credit. Default: a file in data/secrets
 
-    When users erase their account, they get a date by which all copies of it are gone. The service works it out from
+    When users erase their account, they are told the date by which all copies will be deleted. It is calculated from
     --history-hours, --log-hours, --backup-days and --order-days.
     """
     from services.shared.events.signatures import configured_secrets, users_secrets
@@ -147,13 +147,15 @@ def main(
     help="Staff manage products, stock and orders, and read accounts. Admins also change accounts.",
 )  # fmt: skip
 @click.option("--name", default="Staff", show_default=True)
-@click.option("--age", type=click.IntRange(0, 150), default=0, help="Every account has an age; here it has no use.")
+@click.option(
+    "--age", type=click.IntRange(0, 150), default=0, help="The account's age field, which is not used for staff."
+)
 @click.option("--password-stdin", is_flag=True, help="Read the password from the first line of standard input.")
 @click.option("--replace", is_flag=True, help="If the account exists, give it this password and role.")
 def create_staff(
     endpoints: str, email: str, role: str, name: str, age: int, password_stdin: bool, replace: bool
 ) -> None:
-    """Create an account for staff or for an admin. The command writes to the store; no service has to run.
+    """Create a staff or admin account. This writes directly to the store, so the services need not be running.
 
     The password comes from standard input (with --password-stdin), or from STAFF_PASSWORD. Otherwise the command asks
     for it.
@@ -184,8 +186,8 @@ def create_staff(
 def reset_second_factor(endpoints: str, email: str) -> None:
     """Remove the second factor of an account, and revoke its sessions.
 
-    This is for the last admin, who has lost the phone and the recovery codes. Then the password is enough to enrol a
-    new one.
+    Use this if the last admin has lost both their phone and their recovery codes. They can then set up a new second
+    factor with just their password.
     """
 
     async def reset() -> int:
@@ -203,12 +205,12 @@ def reset_second_factor(endpoints: str, email: str) -> None:
 @click.option(
     "--drop-old",
     is_flag=True,
-    help="Refuse tokens of the old keys within a minute. Use this if somebody may have stolen a key.",
+    help="Reject tokens signed with the old keys within a minute. Use this if a key may have been stolen.",
 )
 def rotate_keys(endpoints: str, drop_old: bool) -> None:
     """Sign access tokens with a new key.
 
-    Tokens of older keys stay valid until they expire, after about ten minutes.
+    Tokens signed with older keys stay valid until they expire, after about ten minutes.
     """
 
     async def rotated() -> str:
@@ -224,10 +226,10 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
 @main.command("rotate-master-key")
 @endpoints_option("users", Service.USERS)
 def rotate_master_key(endpoints: str) -> None:
-    """Protect the personal data of this service with a new master key.
+    """Rotate the master key for this service's personal data.
 
-    No record has to be encrypted again, and running processes go on. If you keep the key in the variable
-    USERS_MASTER_KEY or in a key management service, first make a new key there.
+    Records do not need to be re-encrypted, and the service keeps running. If you keep the key in the variable
+    USERS_MASTER_KEY or in a key management service, first create a new key there.
     """
     from services.shared.customer_keys import rotate_master_key as rotate
     from services.users.migrations import MIGRATIONS

@@ -50,7 +50,7 @@ def test_this_version_has_its_archive_and_is_named_everywhere() -> None:
     assert (RELEASES / f"{version}.zip").exists(), "run `python -m tests.compatibility.make`"
     places = {
         "CHANGELOG.md": r"^## (\d\S+)",
-        "docs/store/guide.md": r"kvstore-(\S+)-py3",
+        "docs/store/guide.md": r"kvstore_raft-(\S+)-py3",
         "deploy/container/Containerfile": r"image\.version=(\S+)",
         "deploy/kubernetes/*/kustomization.yaml": r'newTag: "(.+)"',
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import io
 import os
 import re
 import shutil
@@ -11,8 +12,10 @@ import sys
 import tomllib
 import zipfile
 from collections.abc import Iterable
+from contextlib import chdir, redirect_stdout
 from email.parser import Parser
 from importlib import metadata
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -24,6 +27,7 @@ from tests.support.imports import ROOT, imports, name_of, sources, top
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
+EXTRAS, GROUPS = PROJECT["optional-dependencies"], PYPROJECT["dependency-groups"]
 CLIENT = {"click", "msgspec"}
 DEBIAN_12_PYTHON = "3.11.2"
 
@@ -57,7 +61,7 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     source, out = tmp_path / "source", tmp_path / "out"
     for name in ("kvstore", "services"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "LICENSE"):
         shutil.copy(ROOT / name, source / name)
     for left in ("services/__init__.py", "kvstore/gone.py"):  # left over from an earlier build
         path = source / "build" / "lib" / left
@@ -70,7 +74,10 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as opened:
         names = opened.namelist()
         about = Parser().parsestr(opened.read(next(name for name in names if name.endswith("/METADATA"))).decode())
-    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore-{kvstore.__version__}.dist-info"}
+    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{about['Version']}.dist-info"}
+    assert about["Version"] == kvstore.__version__
+    assert about.get_all("Provides-Extra") == ["server"], "code outside the wheel uses a dependency group"
+    assert not re.search(r"\]\((?!https://)", str(about.get_payload())), "PyPI cannot resolve a relative link"
     assert {name for name in names if name.startswith("kvstore/")} == {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "kvstore").rglob("*")
@@ -79,6 +86,13 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     needed = about.get_all("Requires-Dist", [])
     assert packages(each for each in needed if "extra ==" not in each) == CLIENT
     assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in needed
+
+
+def test_the_program_in_the_description_runs(tmp_path: Path) -> None:
+    (program,) = re.findall(r"```python\n(.*?)```", PROJECT["readme"]["text"], re.DOTALL)
+    with chdir(tmp_path), redirect_stdout(io.StringIO()) as printed:
+        exec(program, {})
+    assert printed.getvalue() == "2\n"
 
 
 def test_neither_the_services_nor_a_deployment_name_the_demo() -> None:
@@ -107,14 +121,14 @@ def test_pinned_versions_can_be_installed_with_the_python_of_debian_12() -> None
 
 def test_pinned_versions_are_the_tested_ones() -> None:
     tested = pinned_versions()
-    extras = PROJECT["optional-dependencies"]
-    assert packages([*PROJECT["dependencies"], *(each for extra in extras.values() for each in extra)]) <= set(tested)
-    assert f"pysyncobj=={tested['pysyncobj']}" in extras["server"]
+    assert packages(chain(PROJECT["dependencies"], *EXTRAS.values(), *GROUPS.values())) <= set(tested)
+    assert f"pysyncobj=={tested['pysyncobj']}" in EXTRAS["server"]
 
 
-@pytest.mark.parametrize(("folder", "extra"), [("kvstore", "server"), ("services", "shop,traces")])
-def test_an_extra_lists_the_packages_that_its_code_imports(folder: str, extra: str) -> None:
-    named = [each for name in extra.split(",") for each in PROJECT["optional-dependencies"][name]]
+@pytest.mark.parametrize(
+    ("folder", "named"), [("kvstore", EXTRAS["server"]), ("services", GROUPS["shop"] + GROUPS["traces"])]
+)
+def test_each_imported_package_is_a_declared_dependency(folder: str, named: list[str]) -> None:
     listed = packages([*PROJECT["dependencies"], *named])
     comes_from = metadata.packages_distributions()
     for path in sources(folder):
@@ -122,7 +136,7 @@ def test_an_extra_lists_the_packages_that_its_code_imports(folder: str, extra: s
             name = top(module)
             if name in sys.stdlib_module_names or name in {"kvstore", "services"} or name not in comes_from:
                 continue
-            assert packages(comes_from[name]) & listed, f"{name_of(path)} imports {name}, which [{extra}] does not name"
+            assert packages(comes_from[name]) & listed, f"{name_of(path)} imports {name}, which is not declared"
 
 
 def test_the_client_and_its_commands_need_no_extra(tmp_path: Path) -> None:
@@ -167,12 +181,12 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
     first, *_, serve, others = ran.stdout.splitlines()
     assert (first, serve, others) == ("not_installed", "5", "5 5 5"), ran.stderr
     assert ran.stderr.count("error [not_installed]") == 4
-    assert ran.stderr.count("pip install '.[server]'") == ran.stderr.count("pip install './FILE.whl[server]'") == 4
+    assert ran.stderr.count("pip install '.[server]'") == ran.stderr.count("pip install 'kvstore-raft[server]'") == 4
     assert list(tmp_path.iterdir()) == [], "no file was created"
 
 
 def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
-    """In the public index, the name belongs to another project. Advice must name a checkout or the file of a wheel."""
+    """In the public index, the name belongs to another project. Ours is kvstore-raft."""
     installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
     options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also other packages, and the end of a line
     advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
@@ -194,7 +208,7 @@ def test_the_services_name_the_packages_that_they_need(tmp_path: Path) -> None:
     ran = alone('import runpy\nrunpy.run_module("services", run_name="__main__")', tmp_path)
     assert ran.returncode == 1
     assert ran.stderr.startswith("error [not_installed]: the package ")
-    assert "pip install --editable '.[shop]'" in ran.stderr
+    assert "pip install --editable . --group shop" in ran.stderr
 
 
 def test_the_get_command_does_not_import_the_server(tmp_path: Path) -> None:

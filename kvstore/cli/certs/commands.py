@@ -53,7 +53,7 @@ directory_option = click.option(
     default="certs",
     show_default=True,
     metavar="DIR",
-    help="The directory of the certificates.",
+    help="The certificate directory.",
 )
 
 
@@ -68,7 +68,7 @@ address_option = click.option(
     "addresses",
     multiple=True,
     metavar="HOST",
-    help="A host name or IP address that clients dial. Give one for each. Not needed to renew.",
+    help="A host name or IP address that clients connect to. May be repeated. Not needed for a renewal.",
 )
 
 
@@ -239,7 +239,7 @@ def _given_anyway(certificate: Certificate) -> tuple[str, ...]:
 
 @click.group()
 def certs() -> None:
-    """Make the certificates of a cluster.
+    """Create and manage a cluster's certificates.
 
     \b
       kvstore certs init
@@ -249,7 +249,7 @@ def certs() -> None:
       kvstore certs show
       kvstore certs revoke shop
 
-    To renew a certificate, give the same command again.
+    To renew a certificate, run the same command again.
     """
 
 
@@ -257,7 +257,7 @@ def certs() -> None:
 @days_option(CA_DAYS)
 @directory_option
 def init(days: int, directory: str) -> None:
-    """Make a certificate authority (CA), which signs all certificates of a cluster.
+    """Create the cluster's certificate authority (CA).
 
     \b
       kvstore certs init
@@ -296,13 +296,13 @@ def init(days: int, directory: str) -> None:
 @days_option(DAYS)
 @directory_option
 def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
-    """Make or renew the certificate of a node.
+    """Create or renew the certificate of a node.
 
     \b
       kvstore certs node n1 --address 10.0.0.1 --address shop-1.example
       kvstore certs node n1                        renew it, with the same addresses
 
-    NAME is the node's name, as in `kvstore serve --name`. Give its key to nothing but the node.
+    NAME is the node's name, as in `kvstore serve --name`. Only that node should have the private key.
     """
     if not _make(Path(directory), name, "node", addresses, days):
         say("without --address, only clients on the same machine accept this node", err=True)
@@ -318,7 +318,7 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
 @days_option(DAYS)
 @directory_option
 def client(name: str, days: int, directory: str) -> None:
-    """Make or renew the certificate of a client, such as a program or a person.
+    """Create or renew the certificate of a client, such as a program or a person.
 
     \b
       kvstore certs client shop
@@ -334,12 +334,13 @@ def client(name: str, days: int, directory: str) -> None:
 @days_option(DAYS)
 @directory_option
 def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
-    """Make or renew the certificate of a proxy, a gateway or a service.
+    """Create or renew the certificate of a proxy, a gateway or a service.
 
     \b
       kvstore certs server proxy --address shop.example
 
-    It only proves the server to those who dial it. No node accepts it, and no client takes it for a node.
+    The certificate only identifies the server to its own clients. It cannot be used to connect to a node or to
+    impersonate one.
     """
     if not _make(Path(directory), name, "server", addresses, days):
         say(f"without --address, only clients that dial the host {name} accept this server", err=True)
@@ -355,7 +356,7 @@ def show(directory: str, output: str) -> None:
     \b
       kvstore certs show --certs /etc/kvstore/certs
 
-    A certificate expires with the first CA above it that expires. The column `ends with` then names that CA.
+    If a CA in the chain expires before the certificate, the column `ends with` names that CA.
     """
     now = datetime.now(UTC)
     paths = sorted(Path(directory).glob("*.pem"))
@@ -397,14 +398,14 @@ def show(directory: str, output: str) -> None:
 def revoke(
     name: str, older: bool, undo: bool, force: bool, directory: str, output: str, connection: Connection
 ) -> None:
-    """Revoke all certificates with this name that were made until now. Their files are not needed.
+    """Revoke all existing certificates with this name. Their files are not needed.
 
     \b
       kvstore certs revoke n3
       kvstore certs revoke backup --older          after you have renewed it, and copied the new files
 
-    Every node refuses them at all its ports, and ends their connections. A certificate that you make afterwards is
-    valid. This needs an admin key.
+    Every node rejects them on all ports and closes their connections. Certificates created afterwards are valid. This
+    needs an admin key.
     """
     if undo:
         if older:

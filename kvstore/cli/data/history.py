@@ -38,13 +38,15 @@ from kvstore.protocol.errors import Refused
     "--from-revision",
     type=Integer(0, model.INT64_MAX),
     default=0,
-    help="Begin with the changes of this revision. Without it, begin now.",
+    help="Start at this revision. By default, show only new changes.",
 )
 @click.option("--future", is_flag=True, help="Wait if the store has not reached --from-revision yet.")
 @click.option("--prev", is_flag=True, help="Also show the old value.")
 @click.option("--no-puts", is_flag=True, help="Show only deletions.")
 @click.option("--no-deletes", is_flag=True, help="Show only puts.")
-@click.option("--count", type=Integer(0), default=0, help="End after this many changes. Without it, never end.")
+@click.option(
+    "--count", type=Integer(0), default=0, help="Exit after this many changes. By default, run until interrupted."
+)
 @encoding_option
 @output_option
 @connection_options
@@ -71,7 +73,7 @@ def watch(
       kvstore watch order/1 order/5          from order/1 up to, not including, order/5
 
     The command runs until you press Ctrl-C. If a node fails, it continues with another one. If no node can be reached
-    for --timeout seconds, it ends with exit code 3. With --output json, each change is one line of JSON.
+    for --timeout seconds, it exits with code 3. With --output json, each change is one line of JSON.
     """
     if no_puts and no_deletes:
         raise click.UsageError("with both --no-puts and --no-deletes there is nothing to watch")
@@ -102,16 +104,16 @@ def watch(
 @output_option
 @connection_options
 def compact(revision: int | None, output: str, connection: Connection) -> None:
-    """Forget the history before REVISION, or all history.
+    """Discard the history before REVISION, or all history.
 
     \b
       kvstore compact 41000
       kvstore compact
 
-    After that, nobody can read or watch older revisions. You rarely need this: the cluster keeps an hour of history, a
-    million log entries or 1 GiB, whichever is least, and forgets the rest by itself.
+    Older revisions can then no longer be read or watched. You rarely need this, because the cluster automatically
+    keeps only an hour of history, a million log entries or 1 GiB, whichever is least.
 
-    If a follower of backups has not saved these revisions yet, the command waits for it, for up to a minute.
+    If a continuous backup has not saved these revisions yet, the command waits for it, for up to a minute.
     """
 
     async def forget(client: Client) -> int:

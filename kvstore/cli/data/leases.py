@@ -17,14 +17,14 @@ lease_argument = click.argument("lease", type=Integer(1, model.LEASE_ID_MAX))
 
 @click.group(name="lease")
 def group() -> None:
-    """Manage leases, which delete their records at the end.
+    """Manage leases, whose records are deleted when they expire.
 
     \b
       kvstore lease grant 60 --id 7          lease 7 lives for a minute
       kvstore put session/ab12 user/1 --lease 7
-      kvstore lease keep-alive 7             let it live until you press Ctrl-C, and a minute longer
+      kvstore lease keep-alive 7             renew it until you press Ctrl-C
 
-    A lease lasts until it is revoked, or until it expires because nobody has kept it alive for its time to live.
+    A lease lasts until it is revoked, or until it expires because it was not renewed within its time to live.
     """
 
 
@@ -42,8 +42,7 @@ def grant(seconds: float, lease: int | None, output: str, connection: Connection
       kvstore lease grant 60
       kvstore lease grant 60 --id 7
 
-    If there is a lease with this id already, the exit code is 1. To make a lease live longer, use `kvstore lease
-    keep-alive`.
+    If a lease with this id already exists, the exit code is 1. To renew a lease, use `kvstore lease keep-alive`.
     """
     granted = connection.call(lambda client: client.grant_lease(seconds, lease=lease or 0))
     text = f"lease {granted.lease} lives {granted.ttl_ms / 1000:g} s"
@@ -55,7 +54,7 @@ def grant(seconds: float, lease: int | None, output: str, connection: Connection
 @output_option
 @connection_options
 def revoke(lease: int, output: str, connection: Connection) -> None:
-    """End a lease, and delete its records.
+    """Revoke a lease and delete its records.
 
     \b
       kvstore lease revoke 7
@@ -77,8 +76,8 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
       kvstore lease keep-alive 7
       kvstore lease keep-alive 7 --once
 
-    If the store does not respond, the command tries again until the lease may have expired. Then the exit code is 3. If
-    the store says that the lease is gone, the exit code is 1. --timeout is only for the first attempt.
+    If the store does not respond, the command retries until the lease may have expired, and then exits with code 3.
+    If the lease no longer exists, the exit code is 1. --timeout applies only to the first attempt.
     """
 
     async def keep(client: Client) -> None:
@@ -99,7 +98,7 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
 @output_option
 @connection_options
 def show(lease: int, keys: bool, encoding: str, output: str, connection: Connection) -> None:
-    """Show how long a lease still lives, and how many records it has.
+    """Show a lease's remaining time and number of records.
 
     \b
       kvstore lease show 7 --keys

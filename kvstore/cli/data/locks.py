@@ -44,7 +44,7 @@ _PR_SET_PDEATHSIG = 1
     default=LOCK_TTL_S,
     show_default=True,
     metavar="SECONDS",
-    help="If the holder dies, the others wait this long.",
+    help="Release the lock this long after its holder dies.",
 )
 @click.option(
     "--wait",
@@ -64,12 +64,12 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     everything after it belongs to COMMAND. The exit code is that of COMMAND. If a signal ended it, the exit code is 128
     plus the number of the signal.
 
-    If the lock is lost while COMMAND runs, COMMAND is ended: SIGTERM first, SIGKILL after 10 seconds. The exit code is
-    then 3. A COMMAND that was paused may lose the lock without noticing. So it gets a fencing token in
-    KVSTORE_LOCK_TOKEN, a number that grows with each holder. Send it to other systems, and let them refuse smaller
-    ones. docs/store/consistency.md says more.
+    If the lock is lost while COMMAND runs, COMMAND receives SIGTERM, and SIGKILL 10 seconds later. The exit code is
+    then 3. A COMMAND that was paused may lose the lock without noticing, so it gets a fencing token in
+    KVSTORE_LOCK_TOKEN: a number that increases with each holder. Pass it to other systems, which should reject
+    smaller ones. See docs/store/consistency.md.
 
-    SIGTERM and SIGHUP are passed on to COMMAND. If it does not end within 10 seconds, it is killed. Then the lock is
+    SIGTERM and SIGHUP are forwarded to COMMAND. If it does not exit within 10 seconds, it is killed. Then the lock is
     released. If this process is killed, Linux also kills COMMAND, but not the processes that COMMAND has started.
     """
     data = to_key(name, "utf8")

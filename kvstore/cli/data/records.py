@@ -52,7 +52,7 @@ revision_option = click.option(
 
 @click.command(cls=DataCommand)
 @click.argument("key")
-@click.option("--value-only", is_flag=True, help="Print the bytes of the value as they are, even to a terminal.")
+@click.option("--value-only", is_flag=True, help="Print the value's raw bytes, even to a terminal.")
 @level_option
 @revision_option
 @encoding_option
@@ -78,7 +78,7 @@ def get(
 
     If there is no such key, the exit code is 6.
 
-    A file or another program gets the bytes of the value as they are. On a terminal, control characters are escaped.
+    Output to a file or a pipe contains the value's raw bytes. On a terminal, control characters are escaped.
     """
     name = to_key(key, encoding)
     record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[arg-type]
@@ -145,8 +145,8 @@ _INT64 = Integer(model.INT64_MIN, model.INT64_MAX)
 @click.command(cls=DataCommand)
 @click.argument("key")
 @click.argument("delta", type=_INT64)
-@click.option("--min", "lowest", type=_INT64, help="Refuse a sum below this.")
-@click.option("--max", "highest", type=_INT64, help="Refuse a sum above this.")
+@click.option("--min", "lowest", type=_INT64, help="Fail if the sum would be below this.")
+@click.option("--max", "highest", type=_INT64, help="Fail if the sum would be above this.")
 @encoding_option
 @output_option
 @connection_options
@@ -186,7 +186,7 @@ def delete(
       kvstore del user/1 ""                  from user/1 on
       kvstore del user/ --prefix             all keys that start with user/
 
-    At most 25,000 records or 32 MiB are deleted, all at the same moment. For more, add --paged.
+    At most 25,000 records or 32 MiB are deleted, atomically. For more, add --paged.
     """
     start, stop = bounds(key, end, prefix, encoding)
     try:
@@ -235,7 +235,7 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
 @click.option("--limit", type=Integer(0), default=0, help="List at most this many keys.")
 @click.option("--keys-only", is_flag=True, help="Print only the keys, one on each line.")
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")
-@click.option("--reverse", is_flag=True, help="Begin with the last key.")
+@click.option("--reverse", is_flag=True, help="List in descending order.")
 @level_option
 @revision_option
 @encoding_option
@@ -266,9 +266,9 @@ def range_(
       kvstore range order/ --prefix          all keys that start with order/
       kvstore range '("order",)' --prefix    all tuples whose first part is "order"
 
-    One call lists at most 1 MiB. If there are more keys, standard error says which options to add for the next page. In
-    JSON, "more" is then true. Continue with --after and the last key. Add the same --revision, so that all pages show
-    the store at one moment.
+    One call lists at most 1 MiB. If there are more keys, standard error says which options to add for the next page.
+    In JSON, "more" is then true. Continue with --after and the last key. Add the same --revision, so that all pages
+    come from the same snapshot.
     """
     first, stop = bounds(key, end, prefix, encoding)
     if after is not None:

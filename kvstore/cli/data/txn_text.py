@@ -23,7 +23,7 @@ HELP = """Run several operations as one atomic transaction.
   kvstore txn order.json
   kvstore txn < order.json
 
-If all conditions in "compare" hold, the operations in "success" are done. Otherwise those in "failure" are done.
+If all conditions in "compare" hold, the operations in "success" are applied; otherwise those in "failure" are.
 Either all of them take effect, or none. This example takes one from stock and writes the order, if there is no such
 order yet:
 

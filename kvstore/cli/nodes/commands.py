@@ -95,13 +95,13 @@ def node_options(command: F) -> F:
             "peer_advertise",
             metavar="HOST:PORT",
             default="",
-            help="The address that other nodes connect to, if not --listen. Needed if that is 0.0.0.0 or [::].",
+            help="The address that other nodes connect to, if not --listen. Required if that is 0.0.0.0 or [::].",
         ),
         click.option(
             "--client-advertise",
             metavar="HOST:PORT",
             default="",
-            help="The address that clients connect to, if not --client-listen. Needed if that is 0.0.0.0 or [::].",
+            help="The address that clients connect to, if not --client-listen. Required if that is 0.0.0.0 or [::].",
         ),
         click.option(
             "--certs",
@@ -109,14 +109,14 @@ def node_options(command: F) -> F:
             metavar="DIR",
             help="Use TLS, with the certificates in this directory, from `kvstore certs`: ca.pem, NAME.pem, NAME.key.",
         ),
-        click.option("--ca", default="", metavar="FILE", help="The file with the CA, if it is not in --certs."),
+        click.option("--ca", default="", metavar="FILE", help="The CA certificate, if it is not in --certs."),
         click.option("--certificate", default="", metavar="FILE", help="The node's certificate, if not in --certs."),
         click.option("--key", default="", metavar="FILE", help="The key of --certificate, if not beside it."),
         click.option(
             "--insecure",
             is_flag=True,
-            help="Allow addresses that other machines can reach, although everybody can then read and change "
-            "everything. If the node has a certificate, it also accepts connections without TLS: use this while you "
+            help="Allow addresses that other machines can reach, even though anyone can then read and change all "
+            "data. If the node has a certificate, it also accepts connections without TLS: use this while you "
             "introduce certificates.",
         ),
         click.option(
@@ -126,8 +126,8 @@ def node_options(command: F) -> F:
             default=f"{defaults.QUOTA_BYTES // 1024**3}GiB",
             show_default=True,
             metavar="SIZE",
-            help="The largest size of the store, including its history. If the store is larger, it takes no new "
-            "lasting records, and shows an alarm. 0: no limit.",
+            help="The maximum size of the store, including its history. Above it, the store rejects new permanent "
+            "records and raises an alarm. 0: no limit.",
         ),
         click.option(
             "--history-age",
@@ -143,7 +143,7 @@ def node_options(command: F) -> F:
             default=f"{defaults.HISTORY_BYTES // 1024**3}GiB",
             show_default=True,
             metavar="SIZE",
-            help="The largest size of the history.",
+            help="The maximum size of the history.",
         ),
         click.option(
             "--scrub-interval",
@@ -161,8 +161,8 @@ def node_options(command: F) -> F:
             default=0,
             show_default=True,
             metavar="REQUESTS",
-            help="The most requests a second from one client connection. Further requests wait, and are refused if "
-            "they wait too long. 0: no limit.",
+            help="The maximum requests per second on one client connection. Excess requests are delayed, and rejected "
+            "if they wait too long. 0: no limit.",
         ),
         click.option(
             "--log-format",
@@ -239,7 +239,7 @@ token_option = click.option(
     "--cluster-token",
     envvar="KVSTORE_CLUSTER_TOKEN",
     show_envvar=True,
-    help="Any text that is the same on all nodes of the cluster. Nodes with different tokens refuse each other.",
+    help="Any string shared by all nodes of the cluster. Nodes with different tokens reject each other.",
 )
 
 
@@ -259,8 +259,8 @@ def _first_key(path: str) -> SetAccess:
 @click.option(
     "--peers",
     metavar="NAME=PEER[/CLIENT],…",
-    help="All nodes of a new cluster, with their addresses for other nodes and for clients. Use the same text on all "
-    "nodes. Later you need it only if all nodes have moved: then pass the new addresses.",
+    help="All nodes of a new cluster, with their addresses for other nodes and for clients. Use the same value on all "
+    "nodes. After the first start, it is needed only if all nodes have moved to new addresses.",
 )
 @token_option
 @click.option(
@@ -268,7 +268,7 @@ def _first_key(path: str) -> SetAccess:
     type=Integer(10, 10_000),
     default=defaults.HEARTBEAT_MS,
     show_default=True,
-    help="The leader sends a heartbeat this often.",
+    help="The interval between the leader's heartbeats.",
 )
 @click.option(
     "--election-ms",
@@ -283,8 +283,8 @@ def _first_key(path: str) -> SetAccess:
     "key_file",
     type=AbsolutePath(exists=True, dir_okay=False),
     metavar="FILE",
-    help="Begin a new cluster with this access key, so that it never serves a client without one. FILE has one line, "
-    "NAME:SECRET. Use the same file on all nodes. A cluster that has access keys already ignores it.",
+    help="Start a new cluster with this access key, so that it never serves a client without one. FILE contains one "
+    "line, NAME:SECRET. Use the same file on all nodes. Ignored if the cluster already has access keys.",
 )
 def serve(
     options: ServerOptions,
@@ -296,7 +296,7 @@ def serve(
 ) -> None:
     """Run one node of a cluster.
 
-    A cluster of three nodes. Run one line on each machine, or in three terminals:
+    To start a cluster of three nodes, run one command on each machine or in each of three terminals:
 
     \b
       PEERS=n1=127.0.0.1:7411/127.0.0.1:7421,n2=127.0.0.1:7412/127.0.0.1:7422,n3=127.0.0.1:7413/127.0.0.1:7423
@@ -304,11 +304,11 @@ def serve(
       kvstore serve --name n2 --data-dir d2 --cluster-token t --peers $PEERS
       kvstore serve --name n3 --data-dir d3 --cluster-token t --peers $PEERS
 
-    The cluster begins when all these nodes run, and all their directories are empty. So nodes that have lost their
-    disks cannot begin a second one beside a node that still has the data.
+    The cluster forms only when all these nodes are running with empty directories. This prevents nodes that have lost
+    their disks from forming a second cluster while another node still has the data.
 
-    The node runs until Ctrl-C or SIGTERM. A second one ends it at once. Without --listen and --client-listen, the node
-    listens on its addresses in --peers.
+    The node runs until Ctrl-C or SIGTERM. A second signal stops it immediately. Without --listen and --client-listen,
+    the node listens on its addresses in --peers.
     """
     from kvstore.cli.nodes import serve as serving
     from kvstore.raft.membership.bootstrap import bootstrap_hash
@@ -340,7 +340,7 @@ def serve(
 @click.option(
     "--learner",
     is_flag=True,
-    help="Never give the node a vote. It is then a replica to read from. `kvstore member promote` changes that.",
+    help="Keep the node as a non-voting read replica, until `kvstore member promote`.",
 )
 @connection_options
 def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, connection: Connection) -> None:
@@ -350,11 +350,11 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
       kvstore join --name n4 --data-dir d4 --listen 127.0.0.1:7414 --client-listen 127.0.0.1:7424 \\
         --endpoints 127.0.0.1:7421
 
-    The node first copies the data, without a vote. When it has caught up, it gets its vote. If you interrupt the
+    The node copies the data as a non-voting learner, and becomes a voter when it has caught up. If you interrupt the
     command, run it again. Later, start the node with `kvstore serve`, without --peers.
 
-    The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys, the
-    URL must prove an admin. The certificate of the node does not.
+    The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys,
+    the URL must contain admin credentials; the node's own certificate is not enough.
     """
     from kvstore.cli.nodes import join as joining
 
@@ -370,7 +370,7 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     "--data-dir",
     type=AbsolutePath(file_okay=False),
     required=True,
-    help="The directory for the data of all nodes. It is kept, so the same command finds its data again.",
+    help="The directory for the data of all nodes. It is kept between runs.",
 )
 @click.option(
     "--base-port",
@@ -391,7 +391,7 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     "key_file",
     type=AbsolutePath(exists=True, dir_okay=False),
     metavar="FILE",
-    help="Serve only clients with an access key, and begin with this one. FILE has one line, NAME:SECRET.",
+    help="Serve only clients with an access key, starting with this one. FILE contains one line, NAME:SECRET.",
 )
 @log_level_option
 def dev(
@@ -403,8 +403,8 @@ def dev(
       kvstore dev --data-dir data
       kvstore dev --data-dir data --restart-after 5
 
-    Each node is a process of its own. The cluster runs until Ctrl-C or SIGTERM. DATA-DIR/cluster.json holds the process
-    ids and addresses of the nodes. So you can kill one, and watch the others go on.
+    Each node is a separate process. The cluster runs until Ctrl-C or SIGTERM. DATA-DIR/cluster.json lists the nodes'
+    process ids and addresses, so that you can kill one and watch the others continue.
     """
     from kvstore.cli.nodes.dev import DevOptions, run_dev
 

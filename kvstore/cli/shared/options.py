@@ -212,7 +212,7 @@ endpoints_option = click.option(
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT,…",
-    help="Addresses of the cluster's nodes for clients. One node that responds is enough.",
+    help="The client addresses of the cluster's nodes. One reachable node is enough.",
 )
 
 
@@ -254,6 +254,6 @@ def encoding_option(command: F) -> F:
         type=click.Choice(["utf8", "hex", "base64"]),
         default="utf8",
         show_default=True,
-        help="How you write keys and values, and how they are printed. With utf8, a key may also be a tuple, as in "
+        help="The encoding of keys and values in arguments and output. With utf8, a key may also be a tuple, as in "
         '("user", 1), or bytes, as in b"\\xff". Other bytes are printed as \\xff, and as base64 in JSON.',
     )(command)

@@ -1,3 +1,3 @@
-"""Connections between nodes. Begin with `transport.py`; `connection.py` has the frames and the handshake, and
-`messages.py` has Raft's messages.
+"""Connections between nodes. Begin with `transport.py`; `connection.py` implements framing and the handshake, and
+`messages.py` defines the Raft messages.
 """

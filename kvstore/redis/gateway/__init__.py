@@ -1,5 +1,5 @@
-"""The process that speaks Redis's protocol to clients (`kvstore redis`). It keeps no data.
+"""The gateway (`kvstore redis`), which serves the Redis protocol to clients and stores no data itself.
 
 Begin with `gateway.py`. `connections/` reads the commands of a client, and `cluster/` sends them to the nodes.
-`commands/` has those that the gateway handles itself, and `scripts/` runs Lua.
+`commands/` contains those that the gateway handles itself, and `scripts/` runs Lua.
 """

@@ -1,1 +1,1 @@
-"""How Redis keys are stored as records. Begin with `database.py`. A key with members is a `table.py`."""
+"""How Redis keys are stored as records. Begin with `database.py`. `table.py` stores keys that have members."""

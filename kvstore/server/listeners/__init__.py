@@ -1,3 +1,3 @@
-"""The port for clients. Begin with `native.py`; `relay.py` forwards requests to the leader, and `throttle.py` limits
-the request rate of a connection.
+"""The client listener. Begin with `native.py`; `relay.py` forwards requests to the leader, and `throttle.py` limits the
+request rate of a connection.
 """

@@ -1,1 +1,1 @@
-"""Serves reads (`reads.py`), watches (`watch.py`) and the exports of backups. Begin with `reads.py`."""
+"""Serves reads (`reads.py`), watches (`watch.py`) and backup exports. Begin with `reads.py`."""

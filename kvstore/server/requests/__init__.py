@@ -1,1 +1,1 @@
-"""Shared by reads and writes: the way of a response to its client (`replies.py`), and the log of slow requests."""
+"""Shared by reads and writes: response delivery (`replies.py`) and the slow request log."""

@@ -1,1 +1,1 @@
-"""`make shop`: an empty shop of your own on this machine, which keeps its data. docs/shop/start.md leads through it."""
+"""`make shop` and `deploy/server.sh`: run, back up and restore a shop on one machine. See docs/shop/start.md."""

@@ -55,7 +55,7 @@ _OF_TRIAL: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option(
     "--port", type=click.IntRange(1024, 65000), default=8000, show_default=True,
-    help="The port of the pages. The services have the next two.",
+    help="The port of the pages. The services use the next two ports.",
 )  # fmt: skip
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 def main(email: str, directory: Path, port: int, store_port: int) -> None:

@@ -62,16 +62,22 @@ _TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|
 @click.command(cls=Command)
 @click.option("--from", "source", type=Path, required=True, help="The backups, or one .base file in them.")
 @click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the file {KEYS}.")
-@click.option("--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A moment, such as 2030-01-31T13:00:00Z.")
+@click.option(
+    "--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A point in time, such as 2030-01-31T13:00:00Z."
+)
 @click.option("--revision", type=int, help="If a backup is damaged, the revision that the error names.")
-@click.option("--allow-unauthenticated", is_flag=True, help="Verify no signatures, for backups of 2.0.0 or earlier.")
-@click.option("--allow-older-files", is_flag=True, help="Go on if the newest settings, secrets and erasures are lost.")
+@click.option(
+    "--allow-unauthenticated", is_flag=True, help="Skip signature verification, for backups of 2.0.0 or earlier."
+)
+@click.option(
+    "--allow-older-files", is_flag=True, help="Continue even if the newest settings, secrets and erasures are lost."
+)
 @click.option("--trial", is_flag=True, help="Make a copy without emails, webhooks, payments and backups.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 @click.option("--draft-only", is_flag=True, hidden=True)  # for `server.py`, which runs this without privileges
 def main(directory: Path, draft_only: bool, **options: Any) -> None:
-    """Restore a shop: its newest state, or that of a moment."""
+    """Restore a shop to its newest state, or to a point in time."""
     if draft_only:
         _build(directory, **options)
         return
@@ -108,6 +114,9 @@ def _build(
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool,
 ) -> None:  # fmt: skip
     """Verify the backups, and fill the draft of a shop's folder from them."""
+    if not keys_file.exists():
+        why = f"{keys_file} does not exist: name your copy of the file {KEYS} with KEYS=FILE (on a server: --keys FILE)"
+        raise kvstore.StartupError(why, code="key_unusable")
     keys, source, folder = Keys(keys_file), source.resolve(), directory.resolve()
     if source.is_relative_to(folder):
         raise kvstore.StartupError(f"a restore replaces {directory}: first move the backups out of it")

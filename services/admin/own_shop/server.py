@@ -118,7 +118,7 @@ main.command_class = Command
 @click.option("--email", default="", help="The email of the first admin. Only a new shop needs it.")
 @click.option("--backups", help="A directory on another disk or machine. '' keeps the backups on this disk.")
 def install(my_shop: Path, host: str | None, email: str, backups: str | None) -> None:
-    """Install the shop, or restart it with changed settings. It asks for what it does not know."""
+    """Install the shop, or restart it with changed settings. Prompts for missing values."""
     folder = ON_SERVER
     if not ON_SERVER.exists():
         check_ports(8000, 7411)
@@ -130,7 +130,8 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     email = "" if (folder / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
     if email and email_or_none(email) is None:
         raise click.UsageError("--email must be like you@example.com")
-    answers = _ask(read_settings(folder / SETTINGS) if (folder / SETTINGS).exists() else {}, host, backups)
+    settings = read_settings(folder / SETTINGS) if (folder / SETTINGS).exists() else {}
+    answers = _ask(settings, host, backups, is_first=folder != ON_SERVER)
     make_private_directory(folder)
     move(my_shop, ON_SERVER)
     os.chdir(ON_SERVER)
@@ -248,22 +249,27 @@ def run(words: tuple[str, ...]) -> None:
     _wait(_start(_OPERATOR, os.environ | read_settings(ON_SERVER / SETTINGS), "services", *words))
 
 
-def _ask(settings: dict[str, str], host: str | None, backups: str | None) -> dict[str, str]:
-    """Return SHOP_URL and BACKUP_DIRECTORY: from the options, the settings, or the owner. Raises `click.UsageError`."""
+def _ask(settings: dict[str, str], host: str | None, backups: str | None, *, is_first: bool) -> dict[str, str]:
+    """Return SHOP_URL and BACKUP_DIRECTORY: from the options, the settings, or the owner. Raises `click.UsageError`.
+
+    The first installation always asks for the directory, because the settings may come from another computer."""
     known = re.fullmatch(f"https://({_HOST})/?", settings.get("SHOP_URL", ""))
     host = host or (known[1] if known else click.prompt("The shop's host name, such as lamps.example"))
     if not re.fullmatch(_HOST, host):
         raise click.UsageError("--host must be like lamps.example: lower-case ASCII, without https:// or a port")
-    if backups is None and "BACKUP_DIRECTORY" not in settings:
-        question = "A directory for the backups, on another disk or machine (Enter: none yet)"
-        backups = click.prompt(question, "", show_default=False)
+    if backups is None and (is_first or not known or "BACKUP_DIRECTORY" not in settings):
+        earlier = settings.get("BACKUP_DIRECTORY", "")
+        default = earlier if os.path.isdir(earlier) and _is_usable(earlier) else ""
+        question = f"A directory for the backups, on another disk or machine (Enter: {default or 'none yet'})"
+        backups = click.prompt(question, default, show_default=False)
     if backups is None:
         backups = settings["BACKUP_DIRECTORY"]  # if this disk is missing, the shop opens all the same
     elif backups and not os.path.isdir(backups):
         raise click.UsageError(f"there is no directory {backups}: mount its disk, or make it")
     if backups and not _is_usable(backups):
         raise click.UsageError(_NOT_USABLE.format(backups))
-    return {"SHOP_URL": f"https://{host}", "BACKUP_DIRECTORY": backups}
+    # SHOP_URL is saved last, so that an installation that is killed in between asks again.
+    return {"BACKUP_DIRECTORY": backups, "SHOP_URL": f"https://{host}"}
 
 
 def _is_usable(backups: str) -> bool:

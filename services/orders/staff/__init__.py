@@ -1,1 +1,1 @@
-"""The tools of staff for orders: search, statistics and notes. Begin with `search.py`, which reads `index.py`."""
+"""Order tools for staff: search, statistics and notes. Begin with `search.py`, which reads `index.py`."""

@@ -1,1 +1,1 @@
-"""The pages for customers. A purchase leads through `products.py`, `cart.py`, `checkout.py` and `paying.py`."""
+"""The storefront. A purchase passes through `products.py`, `cart.py`, `checkout.py` and `paying.py`."""

@@ -1,1 +1,1 @@
-"""The back office, below `/staff`. Each file has the pages of one subject. Begin with `overview.py`."""
+"""The back office, under `/staff`, with one file per topic. Begin with `overview.py`."""

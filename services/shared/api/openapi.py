@@ -8,11 +8,11 @@ conform to the document.
 from __future__ import annotations
 
 import inspect
-from importlib.metadata import version
 from typing import Any, Final
 
 import msgspec
 
+import kvstore
 from services.shared.api.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bound, Condition, Endpoint, EventStream
 from services.shared.api.etags import IF_MATCH_PATTERN
 from services.shared.api.openapi_links import links_of
@@ -77,7 +77,7 @@ def document(api: Api) -> dict[str, Any]:
     codes = sorted({code for bound in api.endpoints for code in bound.endpoint.all_problems})
     return {
         "openapi": "3.1.0",
-        "info": {"title": api.title, "description": api.description + _ABOUT, "version": version("kvstore")},
+        "info": {"title": api.title, "description": api.description + _ABOUT, "version": kvstore.__version__},
         "servers": [{"url": "."}],  # relative to this document, so it is also right below the prefix of a proxy
         "tags": [{"name": tag} for tag in tags],
         "paths": paths,

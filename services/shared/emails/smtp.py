@@ -63,12 +63,13 @@ class SmtpMailer:
             self._port = parts.port or _PORTS[parts.scheme]
         except (ValueError, KeyError):
             raise _bad_url("it must begin with smtp:// or smtps://, and a port must be a number") from None
-        # Not `parse_qsl`: it would turn the + of an address into a space.
-        options = {name: unquote(value) for name, _, value in (one.partition("=") for one in parts.query.split("&"))}
+        # `parse_qsl` would turn the + of an address into a space, and would split a name such as "Tea & Linen".
+        pairs = (one.partition("=") for one in re.split(r"&(?=\w+=)", parts.query))
+        options = {name: unquote(value) for name, _, value in pairs}
         self.name, address = parseaddr(options.pop("from", ""))
         sender, is_tls_off = _ascii_domain(address), options.pop("tls", None)
         if sender is None or not self.name or not self.name.isprintable():
-            raise _bad_url("`from` needs the name and the address of the shop")
+            raise _bad_url("`from` needs the name and the address of the shop. In the name, write # as %23")
         if parts.scheme not in _PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
             raise _bad_url("it needs smtp:// or smtps:// and a host. In a password, write / ? # as %2F %3F %23")
         if options or is_tls_off not in (None, "off") or (is_tls_off and parts.scheme == "smtps"):

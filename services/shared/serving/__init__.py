@@ -1,3 +1,3 @@
-"""Runs a service as a process. Begin with `serve.py`. `app.py` makes the aiohttp applications, and `processes.py` runs
-several processes on one port. `background.py` runs the work beside the requests.
+"""Runs a service as a process. Begin with `serve.py`. `app.py` builds the aiohttp applications, and `processes.py` runs
+several processes on one port. `background.py` runs background tasks.
 """

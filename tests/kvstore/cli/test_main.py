@@ -310,7 +310,7 @@ def test_the_version_is_printed_even_if_the_package_is_not_installed(
     def missing(name: str) -> str:
         raise metadata.PackageNotFoundError(name)
 
-    monkeypatch.setattr(metadata, "version", lambda _name: "1.2.3")
+    monkeypatch.setattr(metadata, "version", {"kvstore-raft": "1.2.3"}.get)
     assert run(["--version"]) == 0
     monkeypatch.setattr(metadata, "version", missing)
     assert run(["--version"]) == 0

@@ -276,6 +276,10 @@ def test_a_restore_does_not_move_its_own_backups_away(machine: Machine) -> None:
     assert "move the backups out" in machine.restore("--from", str(machine.folder / "backups"), code=1)
 
 
+def test_a_restore_without_the_keys_says_how_to_name_them(machine: Machine) -> None:
+    assert "KEYS=FILE" in machine.restore("--keys", str(machine.path / "missing"), code=1)
+
+
 def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -287,7 +291,7 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     monkeypatch.setattr(server.install, "callback", Mock())
     result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
     assert "stay on the shop's own disk" in result.output
-    assert server._ask(read_settings(machine.folder / SETTINGS), None, None)["BACKUP_DIRECTORY"] == ""
+    assert server._ask(read_settings(machine.folder / SETTINGS), None, None, is_first=False)["BACKUP_DIRECTORY"] == ""
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")

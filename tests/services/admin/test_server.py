@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 import pytest
+from click.testing import CliRunner
 
 import kvstore
 from demo import run as demo
@@ -93,12 +94,26 @@ def test_each_service_gets_only_its_own_secrets() -> None:
 )
 def test_a_wrong_host_or_directory_is_refused(host: str, backups: str) -> None:
     with pytest.raises(click.UsageError):
-        _ask({}, host, backups)
+        _ask({}, host, backups, is_first=True)
 
 
 def test_a_second_installation_asks_nothing_even_if_the_disk_is_missing() -> None:
     settings = {"SHOP_URL": "https://a.example", "BACKUP_DIRECTORY": "/no/disk"}
-    assert _ask(settings, None, None) == settings
+    assert _ask(settings, None, None, is_first=False) == settings
+
+
+@pytest.mark.parametrize(
+    ("earlier", "typed", "chosen"), [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")]
+)
+@pytest.mark.parametrize(
+    ("url", "is_first"), [("https://a.example", True), ("http://127.0.0.1:8000", False)], ids=["first", "killed"]
+)
+def test_a_copied_shop_is_asked_for_its_backup_directory(
+    earlier: str, typed: str, chosen: str, url: str, is_first: bool
+) -> None:
+    with CliRunner().isolation(f"{typed}\n"):
+        answers = _ask({"SHOP_URL": url, "BACKUP_DIRECTORY": earlier}, "a.example", None, is_first=is_first)
+    assert answers["BACKUP_DIRECTORY"] == chosen
 
 
 @pytest.mark.parametrize(("of_pages", "code"), [(ROOT, 0), (ROOT.parent, 1)], ids=["whole", "killed"])

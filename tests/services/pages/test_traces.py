@@ -180,7 +180,7 @@ def test_a_wrong_variable_stops_the_start(record: Record, variables: dict[str, s
 def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "services.shared.telemetry.otlp", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(kvstore.StartupError, match=r"pip install -e '\.\[traces\]'"):
+    with pytest.raises(kvstore.StartupError, match="pip install --group traces"):
         record()
 
 

@@ -1,1 +1,2 @@
-"""The commands that the gateway does not just forward. Each module registers its own: `client.py` is an example."""
+"""Commands that the gateway handles instead of just forwarding. Each module registers its own: `client.py` is an
+example."""

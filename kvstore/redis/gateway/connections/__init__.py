@@ -1,1 +1,1 @@
-"""The connections of Redis clients. Begin with `connection.py`; `backend.py` has what all connections share."""
+"""The connections of Redis clients. Begin with `connection.py`; `backend.py` holds the state that they share."""

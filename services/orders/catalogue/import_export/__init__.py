@@ -1,15 +1,15 @@
-"""Import and export of the catalogue, as CSV files. docs/shop/import.md tells how to use them.
+"""Import and export of the catalogue, as CSV files. See docs/shop/import.md.
 
 | module | does |
 |---|---|
 | `sheet.py` | turns bytes into rows: encodings, separators, apostrophes |
-| `entries.py` | has a product as a file describes it, and reads numbers |
+| `entries.py` | represents a product as read from a file, and parses numbers |
 | `shopify.py`, `woocommerce.py` | turn the rows of one product into an entry |
-| `product_file.py` | finds the format, and brings the rows of each product together |
+| `product_file.py` | detects the format, and groups the rows by product |
 | `merging.py` | decides what an entry changes in the catalogue |
 | `changes.py` | lists these changes for the report |
-| `image_sources.py` | gets images from a folder or from their addresses |
+| `image_sources.py` | loads images from a folder or from URLs |
 | `importer.py` | writes the products, in batches |
-| `imports.py`, `api/import_export.py` | run an import of the back office as a durable job |
+| `imports.py`, `api/import_export.py` | run a back-office import as a durable job |
 | `export.py` | writes the catalogue in Shopify's columns, with some of our own |
 """

@@ -142,6 +142,12 @@ def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.parametrize("query", ["from={}", "from={}&tls=off", "tls=off&from={}"])
+@pytest.mark.parametrize("name", ["Tea & Linen", "Tea&Linen"])
+def test_the_name_of_the_sender_may_contain_an_ampersand(query: str, name: str) -> None:
+    assert SmtpMailer("smtp://localhost?" + query.format(f"{name} <a@b.example>")).name == name
+
+
 def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
     with pytest.raises(CannotServe, match="SHOP_URL must be"):
         open_email({"shop_url": "lamps.example", "email_directory": "", "overlay": ""}, {})

@@ -1,0 +1,52 @@
+# Runs `make test` on each push, and the randomised campaigns every night. Each campaign picks a new seed and prints it.
+# This workflow passes actionlint, but it has not yet run on GitHub.
+name: Tests
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.campaign || 'make test' }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: debian:12
+      # Tests kill processes, whose orphans must be reaped, and keep their temporary files in /dev/shm.
+      options: --init --shm-size=6g
+    strategy:
+      fail-fast: false
+      matrix:
+        # The empty name stands for `make test`.
+        campaign: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
+          || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "test-long"]') }}
+    steps:
+      - name: Install Debian's packages
+        run: |
+          apt-get update -q
+          apt-get install -q -y --no-install-recommends ca-certificates curl git make openssl procps python3-venv
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # some tests read earlier commits
+          persist-credentials: false
+      - run: make browser-deps
+      - if: ${{ !matrix.campaign }}
+        run: make test
+      - if: ${{ matrix.campaign }}
+        run: make verify NAME=${{ matrix.campaign }}
+      - name: Keep the logs and the seed of a failed campaign
+        if: ${{ failure() && matrix.campaign }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.campaign }}
+          path: .verify
+          include-hidden-files: true
