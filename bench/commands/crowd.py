@@ -109,7 +109,7 @@ def describe(results: Sequence[Result]) -> Iterator[str]:
         names = dict.fromkeys(
             name for one in sorted(results, key=lambda one: -len(one.figures)) for name in one.figures
         )
-        rows = [(name, *(_median(rounds, name) for rounds in columns.values())) for name in names]
+        rows = [(name, *(median_of(rounds, name) for rounds in columns.values())) for name in names]
         audits = ("clean" if all(one.is_clean for one in rounds) else "**FAILED**" for rounds in columns.values())
         yield markdown.table((system, *columns), [*rows, ("audit, in all rounds", *audits)])
     for one in results:
@@ -118,7 +118,8 @@ def describe(results: Sequence[Result]) -> Iterator[str]:
         )
 
 
-def _median(rounds: Sequence[Result], name: str) -> str:
+def median_of(rounds: Sequence[Result], name: str) -> str:
+    """Return the median of a figure as text, which is empty if no round measured it."""
     values = [one.figures[name] for one in rounds if name in one.figures]
     if not values:
         return ""

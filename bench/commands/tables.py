@@ -11,11 +11,12 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from bench.commands import compare, http, report, sale, tail
+from bench.commands import compare, crowd, http, report, sale, tail
 from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, pick
+from bench.crowd.measure import AMPLE, GOODPUT, P99, UNCONFIRMED, Result
 from bench.peers import etcd
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
@@ -41,6 +42,7 @@ class Summary(Struct, kw_only=True):
     shops: dict[str, Comparison] = {}
     over_load: list[Latencies] = []
     long_run: tail.Tail | None = None
+    crowds: crowd.Crowds | None = None
 
     @property
     def measurements(self) -> tuple[Measurement, ...]:
@@ -77,9 +79,10 @@ _COST_ROWS = (
 
 
 def read(directory: Path) -> Summary:
-    """Read `core.json`, and those of `visit.json`, `sale*.json`, `http.json`, `load.json` and `tail.json` that exist.
+    """Read the results that the commands wrote with `--json`. Raises BenchError.
 
-    Each has the format of its command's `--json`. Raises BenchError.
+    `core.json` is required. `visit.json`, `sale*.json`, `http.json`, `load.json`, `tail.json` and `crowd.json` are
+    optional.
     """
 
     def part(file: Path, kind: type[_T]) -> _T:
@@ -102,12 +105,15 @@ def read(directory: Path) -> Summary:
         shops={name: shops[name] for name in (*SHOPS, *sorted(shops)) if name in shops},
         over_load=optional("load.json", list[Latencies]) or [],
         long_run=optional("tail.json", tail.Tail),
+        crowds=optional("crowd.json", crowd.Crowds),
     )
 
 
 def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
     """Yield the page, the name and the text of each table whose figures were measured."""
     yield "README.md", "figures", overview(summary, ROUNDS_MIN)
+    if summary.crowds is not None:
+        yield "README.md", "crowd", _crowd(summary.crowds)
     yield "docs/store/performance.md", "costs", _costs(summary)
     if summary.sales:
         yield "docs/store/performance.md", "sales", sales(summary.sales)
@@ -168,6 +174,23 @@ def sales(runs: Sequence[Comparison]) -> str:
         table = markdown.table(("shop", "sales a second", "ratio", "leader µs", "ratio"), rows)
         parts.append(f"{_wrapped(f'`{run.command}` {report.noise(measured)}')}\n\n{table}")
     return "\n\n".join(parts)
+
+
+def _crowd(run: crowd.Crowds) -> str:
+    """Return the main figures of this tree for each crowd of buyers with ample stock. Raises BenchError if there is no
+    such crowd, or if an audit failed."""
+    columns: dict[str, list[Result]] = {}
+    for one in run.results:
+        kind, _, multiple = one.scenario.partition(":")
+        if one.system == compare.TREE and kind == AMPLE:
+            columns.setdefault(multiple, []).append(one)
+    if not columns or not all(one.is_clean for rounds in columns.values() for one in rounds):
+        raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Measure the crowd again")
+    rows = [
+        (name, *(crowd.median_of(rounds, name) for rounds in columns.values())) for name in (GOODPUT, UNCONFIRMED, P99)
+    ]
+    origin = _wrapped(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
+    return f"{origin}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
 
 
 def _rate(one: Measurement) -> float:

@@ -440,7 +440,7 @@ class SyncClient:
 
     if TYPE_CHECKING:  # `_blocking` would keep only the first overload
 
-        @overload
+        @overload  # type: ignore[no-overload-impl]
         def get(
             self,
             key: Key,
@@ -746,7 +746,7 @@ class SyncTransaction(_Part[Transaction]):
 
     if TYPE_CHECKING:
 
-        @overload
+        @overload  # type: ignore[no-overload-impl]
         def get(self, key: Key, default: None = None) -> Record | None: ...
         @overload
         def get(self, key: Key, default: Value) -> Record: ...
@@ -866,7 +866,7 @@ class SyncCollection(CollectionParts[T]):
 
     if TYPE_CHECKING:
 
-        @overload
+        @overload  # type: ignore[no-overload-impl]
         def get(
             self,
             key: ItemKey,
@@ -925,7 +925,7 @@ class SyncTransactionCollection(_Part[TransactionCollection[T]]):
 
     if TYPE_CHECKING:
 
-        @overload
+        @overload  # type: ignore[no-overload-impl]
         def get(self, key: ItemKey, default: None = None) -> T | None: ...
         @overload
         def get(self, key: ItemKey, default: Default) -> T | Default: ...

@@ -7,11 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from bench.commands import tables
-from bench.commands.compare import Comparison
+from bench.commands.compare import TREE, Comparison
+from bench.commands.crowd import Crowds
 from bench.commands.http import CONNECTIONS, check_taken
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
+from bench.crowd.measure import GOODPUT, P99, UNCONFIRMED, Result
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
+from tests.support.imports import ROOT
 
 
 def test_each_acknowledged_order_must_take_one_unit() -> None:
@@ -53,3 +56,21 @@ def test_a_published_ratio_compares_like_with_like_in_five_rounds_and_has_its_ra
     assert ratios(5) == ["10.0 (8.00 to 12.0) times as fast", "**2.00 (0.50 to 3.00) times slower**"]
     with pytest.raises(BenchError, match="--rounds 5"):
         ratios(4)
+
+
+def test_the_readme_shows_the_medians_of_this_trees_crowds_unless_an_audit_failed() -> None:
+    def readme(*, is_clean: bool) -> str:
+        runs = [(TREE, "ample:2", value) for value in (50, 61, 90)] + [("old", "ample:2", 1), (TREE, "scarce:10", 1)]
+        results = [
+            Result(
+                system=system, scenario=scenario, warnings=[], is_clean=is_clean,
+                figures={GOODPUT: goodput, UNCONFIRMED: 0, P99: 3},
+            )
+            for system, scenario, goodput in runs
+        ]  # fmt: skip
+        table = tables._crowd(Crowds(machine=Mock(), command="", results=results))
+        return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
+
+    assert f"| {GOODPUT} | 61 | |" in " ".join(readme(is_clean=True).split())
+    with pytest.raises(BenchError, match="failed an audit"):
+        readme(is_clean=False)

@@ -81,7 +81,7 @@ def get(
     Output to a file or a pipe contains the value's raw bytes. On a terminal, control characters are escaped.
     """
     name = to_key(key, encoding)
-    record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[arg-type]
+    record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[call-overload]
     if record is None:
         if output == "json":
             print_json(None)
