@@ -12,11 +12,13 @@ from __future__ import annotations
 import dataclasses
 import math
 import reprlib
+import sys
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 import msgspec
+import msgspec.inspect
 
 from kvstore.protocol.errors import RecordMismatch
 from kvstore.protocol.keys import show_key
@@ -52,6 +54,24 @@ def _load_model(kind: Any, plain: object) -> object:
         raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error
 
 
+def _check_defaults(kind: object) -> None:
+    """Raise `TypeError` if a dataclass in `kind` uses `pydantic.Field`. msgspec decodes dataclasses itself, and would
+    return the `Field` object as the value of a field that a record lacks."""
+    if (pydantic_fields := sys.modules.get("pydantic.fields")) is None:
+        return
+    pending: list[object] = [msgspec.inspect.type_info(kind)]
+    seen = set()
+    while pending:
+        part = pending.pop()
+        if isinstance(part, msgspec.inspect.Field) and isinstance(part.default, pydantic_fields.FieldInfo):
+            raise TypeError(f"the field {part.name} uses pydantic.Field outside a model: use a BaseModel instead")
+        if isinstance(part, tuple):
+            pending += part
+        elif isinstance(part, (msgspec.inspect.Type, msgspec.inspect.Field)) and id(part) not in seen:
+            seen.add(id(part))  # a type may contain itself
+            pending += msgspec.structs.astuple(part)
+
+
 _encode = msgspec.json.Encoder(enc_hook=_dump_model).encode
 
 
@@ -63,6 +83,7 @@ class Values(Generic[T]):
         self.kind = kind
         self.name = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind, dec_hook=_load_model)
+        _check_defaults(kind)
 
     def encode(self, key: bytes, value: T) -> bytes:
         """Return `value` as JSON. `key` is for the message of an error.
@@ -137,8 +158,14 @@ def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
         step, parts = "[{!r}]", zip(range(len(given)), given, read, strict=True)
     elif isinstance(given, dict) and isinstance(read, dict) and given.keys() == read.keys():
         step, parts = "[{!r}]", ((name, part, read[name]) for name, part in given.items())
-    elif kind is type(read) and (names := _field_names(given)) is not None:
-        step, parts = ".{}", ((name, getattr(given, name), getattr(read, name)) for name in names)
+    elif isinstance(given, (set, frozenset)) and given == read:
+        equal_to = {part: part for part in read}
+        step, parts = "[{!r}]", ((part, part, equal_to[part]) for part in given)
+    elif (fields := _fields(given)) is not None and (kind is type(read) or given == read):
+        read_fields = _fields(read) or {}
+        if fields.keys() != read_fields.keys():  # a subclass that compares equal to its base class
+            return "", given, read
+        step, parts = ".{}", ((name, part, read_fields[name]) for name, part in fields.items())
     elif isinstance(given, datetime) and isinstance(read, datetime) and given.isoformat() == read.isoformat():
         return None  # in the hour that a time zone has twice, a time is never equal to one of another zone
     else:
@@ -168,9 +195,13 @@ def _is_not_finite(value: object) -> bool:
     return isinstance(value, float) and not math.isfinite(value)
 
 
-def _field_names(value: Any) -> Iterable[str] | None:
+def _fields(value: Any) -> dict[str, object] | None:
+    """Return the fields of a model, struct or dataclass by name, or None for any other value."""
     if _is_model(type(value)):
-        return [*type(value).model_fields, "model_extra"]
+        # `getattr` would warn about a deprecated field, and fail on one that `model_construct` has left out.
+        return {name: vars(value).get(name) for name in type(value).model_fields} | {"model_extra": value.model_extra}
     if isinstance(value, msgspec.Struct):
-        return value.__struct_fields__
-    return [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else None
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    return None

@@ -13,6 +13,7 @@ from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr
+from pydantic.dataclasses import dataclass
 
 from kvstore import Client, Record, RecordMismatch, Transaction, TypedJob
 from kvstore.client.collections.values import Values
@@ -39,6 +40,33 @@ class Login(BaseModel):
     password: SecretStr
 
 
+class Entity(BaseModel):
+    """Compares only its id, as domain models often do."""
+
+    id: int
+    draft: str = Field("", exclude=True)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entity) and self.id == other.id
+
+    def __hash__(self) -> int:
+        return self.id
+
+
+class NamedEntity(Entity):
+    name: str
+
+
+class Renamed(BaseModel):
+    city: str | None = Field(None, deprecated=True)
+
+
+@dataclass
+class Tree:
+    tags: list[str] = Field(default_factory=list)
+    parent: Tree | None = None
+
+
 LINE = Line(price=Decimal("1.10"))
 ORDER = Order.model_validate({"dueDate": date(2026, 1, 2), "lines": [LINE], "note": "extra"})
 
@@ -53,6 +81,8 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
     ("kind", "value"),
     [
         (Order, ORDER),
+        (Renamed, Renamed(city=None)),  # without a DeprecationWarning
+        (set[Entity], {Entity(id=1, draft="")}),
         (dict[str, list[Line | None]], {"a": [LINE, None]}),
         (RootModel[Order | Line], RootModel[Order | Line](LINE)),
     ],
@@ -70,12 +100,21 @@ def test_a_model_is_read_back(kind: object, value: object) -> None:
         (Line, LINE.model_copy(update={"weight": "heavy"}), TypeError, "Line.weight: Input should be a valid number"),
         (Line, Line(price=Decimal(1), weight=math.nan), ValueError, "weight` is nan"),
         (Login, Login(password=SecretStr("secret")), ValueError, "password` is SecretStr"),
+        (RootModel[Entity], RootModel[Entity](NamedEntity(id=1, draft="", name="Ada")), TypeError, "back as Entity"),
+        (set[Entity], {Entity(id=1, draft="unsaved")}, ValueError, "draft` is 'unsaved'"),
+        (Line, Line.model_construct(), TypeError, "Line.price: Field required"),
         (Any, LINE, TypeError, "would be read back as {"),
     ],
 )
 def test_a_model_that_would_change_is_refused(kind: object, value: object, error: type[Exception], reason: str) -> None:
     with pytest.raises(error, match=reason):
         Values[object](kind).encode(b"k", value)
+
+
+def test_a_field_object_is_never_read_as_a_value() -> None:
+    with pytest.raises(TypeError, match=r"tags uses pydantic\.Field"):
+        Values[object](dict[str, Tree | None])
+    assert Values[RootModel[Tree]](RootModel[Tree]).decode(Record(b"k", b"{}", 1, 1, 1)).root.tags == []
 
 
 async def test_a_collection_validates_models_and_loses_no_field(kv: Client) -> None:
