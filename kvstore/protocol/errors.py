@@ -297,7 +297,7 @@ STARTUP_CODES = frozenset(
         "certificate_unusable",  # a file is missing, or is not what it should be
         "key_unusable",  # this is not a key for encrypted backups, or not the one for this backup
         "key_mismatch",  # the private key belongs to another certificate
-        "not_installed",  # a package that only the extra `server` brings
+        "not_installed",  # a package that only the extra `server` brings, or a feature that only Unix has
         "engine_unsupported",  # another version of pysyncobj than the one that `raft/engine.py` was written for
         "removed_from_cluster",
         "file_not_private",  # other users of the machine can read a file with a secret

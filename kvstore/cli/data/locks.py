@@ -26,7 +26,7 @@ from kvstore.cli.shared.options import Connection, DataCommand, Number, connecti
 from kvstore.cli.shared.text import to_key
 from kvstore.client.client import Client
 from kvstore.client.coordination.lock import LOCK_TTL_S, lock_prefix
-from kvstore.protocol.errors import Unavailable
+from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.keys import key_parts
 
 # How long a command may take to end after a signal, before it is killed.
@@ -72,6 +72,11 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     SIGTERM and SIGHUP are forwarded to COMMAND. If it does not exit within 10 seconds, it is killed. Then the lock is
     released. If this process is killed, Linux also kills COMMAND, but not the processes that COMMAND has started.
     """
+    if not hasattr(signal, "SIGHUP"):
+        raise StartupError(
+            "this command needs Unix signals. Run it on Linux or macOS, or use `kv.lock` in a Python program",
+            code="not_installed",
+        )
     data = to_key(name, "utf8")
     key = key_parts(data) if name.startswith("(") else data
     try:

@@ -284,6 +284,14 @@ def test_a_value_that_is_an_option_without_its_value_says_how_to_store_it(
     assert f"Option {value} requires a value; if it is data, write --" in " ".join(capsys.readouterr().err.split())
 
 
+def test_kvstore_lock_says_that_it_needs_unix(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delattr(signal, "SIGHUP")
+    assert run(["lock", "--endpoints", "127.0.0.1:1", "job", "true"]) == 5
+    assert "Linux or macOS" in capsys.readouterr().err
+
+
 def test_options_after_the_command_of_kvstore_lock_belong_to_that_command() -> None:
     for before in ([], ["--"]):
         context = locks.lock.make_context(
