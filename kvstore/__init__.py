@@ -16,7 +16,7 @@ release.
 
 from __future__ import annotations
 
-from kvstore.client.checks.arguments import lease_for
+from kvstore.client.checks.arguments import Level, lease_for
 from kvstore.client.client import Client
 from kvstore.client.collections.collection import Change, Collection, CollectionWatch, Item, ItemKey
 from kvstore.client.collections.pages import Page
@@ -68,6 +68,7 @@ from kvstore.protocol.model import (
     Delete,
     DeleteResult,
     Event,
+    Fingerprint,
     Operation,
     Put,
     PutResult,
@@ -106,6 +107,7 @@ __all__ = [
     "DeleteResult",
     "Election",
     "Event",
+    "Fingerprint",
     "InternalError",
     "Item",
     "ItemKey",
@@ -115,6 +117,7 @@ __all__ = [
     "KvError",
     "Lease",
     "LeaseNotFound",
+    "Level",
     "Lock",
     "LockHeld",
     "NotANumber",
