@@ -5,12 +5,14 @@
 #
 # This is for tests and for a look at how the parts fit together. One machine is not a safe place for three replicas:
 # docs/operate/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key
-# and its own secrets. two-clusters.yaml gives the user service a cluster of its own.
+# and its own secrets.
 name: shop
 
 # All processes of the store and the shop.
 x-process: &process
   image: kvstore
+  # The service `certs` builds the image. In a public registry, this name belongs to somebody else.
+  pull_policy: never
   # Also after a restart of the machine. A node that refuses to start does so again and again, and changes nothing.
   restart: unless-stopped
   # A second signal would end a process at once, with requests under way.
@@ -43,8 +45,9 @@ x-service: &service
   <<: *process
   # So that a service finds its secrets in /data/secrets.
   working_dir: /
+  # The store refuses a program until its access key exists.
   depends_on:
-    certs: {condition: service_completed_successfully}
+    access: {condition: service_completed_successfully}
 
 services:
   # Makes the certificates and the secrets at the first start.
@@ -85,7 +88,7 @@ services:
         secret STORE_CREDIT_SECRET users orders worker
         secret PAGES_SECRET pages
 
-  # Gives each program an access key, which its certificate proves. Until the store is ready, this fails and starts again.
+  # Gives each program an access key, which its certificate proves. At later starts, the keys already exist.
   access:
     <<: *process
     restart: on-failure
@@ -99,6 +102,7 @@ services:
       - sh
       - -c
       - |
+        kvstore health --timeout 120
         kvstore access add admin --admin --certificate
         kvstore access add redis --read-write redis/ --certificate
         exec python -m services access
@@ -178,7 +182,7 @@ services:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
-      SHOP_URL: ${SHOP_URL:-}
+      SHOP_URL: ${SHOP_URL:-https://localhost:8443}
     networks:
       default: {ipv4_address: 172.30.74.3}
     command: >
@@ -198,7 +202,7 @@ services:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
-      SHOP_URL: ${SHOP_URL:-}
+      SHOP_URL: ${SHOP_URL:-https://localhost:8443}
       PAYMENT_PROVIDERS: bank_transfer store_credit
       BANK_TRANSFER_INSTRUCTIONS: ${BANK_TRANSFER_INSTRUCTIONS:-This shop has no bank account. Send no money.}
       STORE_CREDIT_URL: http://users:8001
@@ -241,7 +245,7 @@ services:
       default: {ipv4_address: 172.30.74.5}
     command: >
       python -m services.pages --users-url http://users:8001 --orders-url http://orders:8002 --host 0.0.0.0 --insecure
-      --public-url https://localhost:8443 --trusted-proxy 172.30.74.2 --metrics-port 8007
+      --public-url ${SHOP_URL:-https://localhost:8443} --trusted-proxy 172.30.74.2 --metrics-port 8007
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz?exclude=orders"]
       interval: 10s
@@ -260,7 +264,7 @@ services:
     # Not on a service: if one is down, the proxy serves the others.
     depends_on:
       certs: {condition: service_completed_successfully}
-    ports: ["8080:80", "8443:443"]
+    ports: ["8443:443"]
     networks:
       default: {ipv4_address: 172.30.74.2}
     volumes:

@@ -1,6 +1,6 @@
 """The files in deploy/ fit the program: its options, its exit codes, its metrics, the paths of its services.
 
-Some tests need a program or a package that not every machine has. They are skipped there, and say how to get it.
+Some tests need a program that not every machine has. They are skipped there, and say how to get it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -72,9 +71,10 @@ def run(*command: str | Path, cwd: Path) -> str:
     return ran.stderr
 
 
-def documents_of(*command: str | Path) -> list[Any]:
-    """Return the YAML documents that the command prints."""
-    return list(yaml.safe_load_all(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+def specs(*kinds: str) -> dict[str, Any]:
+    """Return the specifications of the Kubernetes objects of these kinds, by name."""
+    documents = [one for path in MANIFESTS for one in yaml.safe_load_all(path.read_text()) if isinstance(one, dict)]
+    return {one["metadata"]["name"]: one["spec"] for one in documents if one["kind"] in kinds}
 
 
 def rules() -> list[dict[str, Any]]:
@@ -211,96 +211,40 @@ def test_each_program_has_its_own_user_ports_and_secrets(name: str) -> None:
     assert seen == {f"for/{name}", f"secrets/{name}", f"{name}:/data"}
 
 
-def test_the_compose_files_are_valid() -> None:
-    pytest.importorskip("check_jsonschema", reason="pip install check-jsonschema")
-    check = (sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec")
-    run(*check, "compose.yaml", "two-clusters.yaml", cwd=COMPOSE.parent)
+def test_network_policies_admit_only_the_pods_that_need_access() -> None:
+    """The containers campaign cannot check this, because its network plugin does not enforce policies."""
 
-
-def test_with_two_clusters_in_containers_no_service_has_a_certificate_of_the_other() -> None:
-    files = (f"--file={COMPOSE}", f"--file={COMPOSE.with_name('two-clusters.yaml')}")
-    (merged,) = documents_of(tool("docker-compose", "docker-compose"), *files, "config")
-    certs = {
-        name: [volume["source"] for volume in service["volumes"] if volume["target"] == "/certs"]
-        for name, service in merged["services"].items()
-    }
-    assert {name for name in certs if certs[name] == ["users-certs"]} == {
-        "users-certs", "users-access", "u1", "u2", "u3", "users", "users-backup",
-    }  # fmt: skip
-
-
-def test_the_manifests_are_valid() -> None:
-    validator = pytest.importorskip("kubernetes_validate", reason="pip install kubernetes-validate")
-    for path in MANIFESTS:
-        for document in yaml.safe_load_all(path.read_text()):
-            if isinstance(document, dict) and path.name != "kustomization.yaml":
-                validator.validate(document, validator.latest_version(), strict=True)
-
-
-@pytest.mark.parametrize(
-    ("layout", "stores"),
-    [
-        ("one-cluster", {"kvstore": {"kvstore", "users", "orders", "worker", "pages"}}),
-        (
-            "two-clusters",
-            {"kvstore": {"kvstore", "orders", "worker", "pages"}, "users-kvstore": {"users-kvstore", "users"}},
-        ),
-    ],
-)
-def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores: dict[str, set[str]]) -> None:
-    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / layout)
-
-    def specs(*kinds: str) -> dict[str, Any]:
-        return {one["metadata"]["name"]: one["spec"] for one in built if one["kind"] in kinds}
-
-    def apps(selector: Any) -> list[str]:
-        labels = selector.get("matchLabels")
-        return [labels["app"]] if labels else list(selector["matchExpressions"][0]["values"])
+    def names(selector: Any) -> list[str]:
+        if "matchExpressions" in selector:
+            return list(selector["matchExpressions"][0]["values"])
+        return [value if label == "app" else label for label, value in selector["matchLabels"].items()]
 
     callers = {
-        apps(policy["podSelector"])[0]: {
-            app
+        names(policy["podSelector"])[0]: {
+            name
             for rule in policy["ingress"]
             for source in rule["from"]
             if "podSelector" in source
-            for app in apps(source["podSelector"])
+            for name in names(source["podSelector"])
         }
         for policy in specs("NetworkPolicy").values()
     }
-    stores = {name: some | {name.replace("kvstore", "backup")} for name, some in stores.items()}
-    stores |= {name.replace("kvstore", "backup"): set() for name in stores} | {"console": set()}
-    stores["kvstore"].add("console")  # each store has a backup, and the first one has the console
-    services = {"users": {"orders", "worker", "pages"}, "orders": {"users", "pages"}, "worker": set(), "pages": set()}
-    assert callers == stores | services
-    pods = {name: spec["template"] for name, spec in specs("Deployment", "StatefulSet").items()}
-    assert {pod["metadata"]["labels"]["app"] for pod in pods.values()} == set(callers)
-    for name, pod in pods.items():
-        assert pod["spec"]["securityContext"]["runAsNonRoot"]
-        secrets = re.findall(r'"(?:secretName|secret(?:Key)?Ref": \{[^}]*"name)": "([\w-]+)', json.dumps(pod))
+    assert callers == {
+        "kvstore": {*callers, "kvstore-client"},
+        "users": {"orders", "worker", "pages"},
+        "orders": {"users", "pages"},
+        "redis": {"redis-client"},
+        **{name: set() for name in ("worker", "pages", "backup", "console")},
+    }
+    assert set(callers) == set(specs("Deployment", "StatefulSet"))
+
+
+def test_pods_share_no_secret() -> None:
+    for name, spec in specs("Deployment", "StatefulSet").items():
+        secrets = re.findall(r'"(?:secretName|secret(?:Key)?Ref": \{[^}]*"name)": "([\w-]+)', json.dumps(spec))
         assert len(secrets) >= 2
         own = ("worker", "orders") if name == "worker" else name  # a worker is a part of the order service
         assert all(secret.startswith(own) for secret in secrets), secrets
-    routes = {
-        (rule["host"], path["path"]): path["backend"]["service"]["name"]
-        for ingress in specs("Ingress").values()
-        for rule in ingress["rules"]
-        for path in rule["http"]["paths"]
-    }
-    assert routes == {
-        ("shop.example", "/"): "pages",
-        ("users.shop.example", "/"): "users",
-        ("orders.shop.example", "/"): "orders",
-        ("orders.shop.example", INBOX_PATH): "nowhere",
-        ("users.shop.example", REQUESTS_PATH): "nowhere",
-        ("users.shop.example", ERASED_CONTACTS_PATH): "nowhere",
-    }
-
-
-def test_the_store_alone_has_a_backup_and_a_console_and_nothing_of_the_shop() -> None:
-    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / "store-alone")
-    pods = {one["metadata"]["name"] for one in built if one["kind"] in ("Deployment", "StatefulSet")}
-    assert pods == {"kvstore", "backup", "console"}
-    assert "orders" not in json.dumps(built)
 
 
 def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
@@ -311,45 +255,6 @@ def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
     assert yaml.safe_load(COMPOSE.read_text())["services"]["pages"]["healthcheck"]["test"][-1].endswith(
         "exclude=orders"
     )
-
-
-def test_the_gateways_have_tls_an_access_key_and_probes_that_fit_their_ports() -> None:
-    deployment, _ = yaml.safe_load_all((DEPLOY / "kubernetes/redis/active/redis.yaml").read_text())
-    (container,) = deployment["spec"]["template"]["spec"]["containers"]
-    compose = yaml.safe_load(COMPOSE.read_text())["services"]
-    in_pod, in_compose = " ".join(container["command"]), compose["redis"]["command"]
-    for command in (in_pod, in_compose):
-        assert "--certificate /certs/redis-server.pem --auth" in command
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    assert f"--listen 0.0.0.0:{ports['redis']} " in in_pod
-    for probe, path in (("livenessProbe", "/livez"), ("readinessProbe", "/readyz")):
-        assert container[probe]["httpGet"]["path"] == path
-        assert in_pod.endswith(f"--http-listen 0.0.0.0:{ports[container[probe]['httpGet']['port']]}")
-    assert compose["redis"]["healthcheck"]["test"][-1] == f"http://{in_compose.split()[-1]}/readyz"
-    for path in (COMPOSE, COMPOSE.with_name("two-clusters.yaml"), PAGE):
-        assert "kvstore access add redis --read-write redis/ --certificate" in path.read_text()
-
-
-def test_the_gateways_reach_the_store_and_only_their_clients_reach_them() -> None:
-    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / "redis")
-    assert {
-        one["spec"]["podSelector"]["matchLabels"]["app"]: one["spec"]["ingress"]
-        for one in built
-        if one["kind"] == "NetworkPolicy"
-    } == {
-        "redis": [{"from": [{"podSelector": {"matchLabels": {"redis-client": "true"}}}], "ports": [{"port": "redis"}]}],
-        "kvstore": [{"from": [{"podSelector": {"matchLabels": {"app": "redis"}}}], "ports": [{"port": "clients"}]}],
-    }
-    pods = {one["metadata"]["name"]: one["spec"] for one in built if one["kind"] == "Deployment"}
-    services = {one["metadata"]["name"]: one["spec"]["selector"] for one in built if one["kind"] == "Service"}
-    assert services == {name: pod["template"]["metadata"]["labels"] for name, pod in pods.items()}
-    assert {name: labels["role"] for name, labels in services.items()} == {
-        "redis": "active",
-        "redis-standby": "standby",
-    }
-    for pod in pods.values():
-        assert pod["replicas"] == 1
-        assert pod["template"]["spec"]["securityContext"]["runAsNonRoot"]
 
 
 async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:

@@ -22,12 +22,7 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchExpressions:
-                    - key: app
-                      operator: In
-                      values:
-                        - kvstore
-                        - users-kvstore
+                  matchLabels: {app: kvstore}
       containers:
         - name: backup
           image: kvstore

@@ -12,18 +12,3 @@ spec:
         - podSelector:
             matchLabels: {redis-client: "true"}
       ports: [{port: redis}]
----
-# The gateways reach the store. This adds to the policy in ../store.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: kvstore-for-redis
-spec:
-  podSelector:
-    matchLabels: {app: kvstore}
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels: {app: redis}
-      ports: [{port: clients}]

@@ -1,5 +1,5 @@
 # Only nodes, the programs that use this cluster, its backup, its console, and Prometheus reach the store.
-# ../one-cluster adds the user service.
+# Your own pods need the label `kvstore-client: "true"`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,13 +14,11 @@ spec:
             matchLabels: {app: kvstore}
     - from:
         - podSelector:
-            matchExpressions: [{key: app, operator: In, values: [orders, worker, pages]}]
+            matchExpressions: [{key: app, operator: In, values: [users, orders, worker, pages, backup, console, redis]}]
+        - podSelector:
+            matchLabels: {kvstore-client: "true"}
       ports: [{port: clients}]
     - from:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
       ports: [{port: metrics}]
-    - from:
-        - podSelector:
-            matchExpressions: [{key: app, operator: In, values: [backup, console]}]
-      ports: [{port: clients}]

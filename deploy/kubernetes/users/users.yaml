@@ -1,5 +1,5 @@
-# The user service. The secret `users` is its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET, and what
-# emails need: MAIL_URL and SHOP_URL (docs/shop/emails.md).
+# The user service. The secret `users` is its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET, and
+# MAIL_URL (docs/shop/emails.md). Without MAIL_URL, emails are only files in /tmp/mail, which are lost with the pod.
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment
@@ -19,7 +19,7 @@ spec:
           # --trusted-proxy: the network of the pods, where the Ingress controller runs.
           command: [python, -m, services.users, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
             --metrics-host, 0.0.0.0, --metrics-port, "8005", --erased-list, /erased/accounts,
-            --orders-url, "http://orders"]
+            --orders-url, "http://orders", --shop-url, "https://shop.example", --email-directory, /tmp/mail]
           env:
             - {name: KVSTORE_CLUSTER_FILE, value: /cluster/users}
           envFrom:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -51,6 +52,11 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
         name = mailer.name
         if not shop_url:
             raise CannotServe("startup_failed", "emails have links to the shop: set SHOP_URL, or give --shop-url")
+    elif directory and not _is_writable(Path(os.path.expanduser(directory)).absolute()):
+        raise CannotServe(
+            "startup_failed",
+            f"emails cannot be written to {directory}: set MAIL_URL, or give another --email-directory",
+        )
     if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
         raise CannotServe("startup_failed", f"SHOP_URL must be like https://shop.example, not {shop_url!r}")
     if variable("MAIL_TEMPLATES"):
@@ -60,3 +66,9 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
     templates.check(examples)
     overlay.warn()
     return mailer, templates
+
+
+def _is_writable(directory: Path) -> bool:
+    """Return whether files can be created in a directory, which need not exist yet."""
+    nearest = next(path for path in (directory, *directory.parents) if os.path.exists(path))
+    return nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)

@@ -37,6 +37,22 @@ def empty_system() -> Path:
     return root
 
 
+def copy_package_sources(root: Path) -> None:
+    """Configure apt and pip below `root` to get packages from where this machine gets them."""
+    for directory in ("etc/ssl", "etc/apt/apt.conf.d"):
+        (root / directory).mkdir(parents=True, exist_ok=True)
+    shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/outside.crt")
+    of_pip = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    options = dict(re.findall(r"\.(index-url|proxy)='(.*)'", of_pip)) | {"cert": "/etc/ssl/outside.crt"}
+    (root / "etc/pip.conf").write_text("\n".join(["[global]", *map("=".join, options.items())]))
+    shell('apt-config dump Acquire::http > "$1/etc/apt/apt.conf.d/outside"', root)
+
+
+def copy_checkout(target: Path) -> None:
+    target.mkdir(parents=True)
+    shell('cd "$1"; git ls-files -z | tar -c --null -T - | tar -x -C "$2"', ROOT, target)
+
+
 @contextmanager
 def own_network(work: Path) -> Iterator[None]:
     """Move this process to a network from which connections can only go out, and in which `HOST` is loopback."""
@@ -73,14 +89,8 @@ class Machine:
         shell('cp -a "$1" "$2"; cp /etc/hosts "$2/etc"; echo lamps > "$2/etc/hostname"', system, root)
         (root / "etc/resolv.conf").write_text("nameserver 10.0.2.3\n")  # of slirp4netns
         (root / "etc/sudoers.d/owner").write_text("owner ALL=(ALL) NOPASSWD: ALL\n")
-        # Packages come from where this machine gets them.
-        shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/outside.crt")
-        of_pip = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
-        options = dict(re.findall(r"\.(index-url|proxy)='(.*)'", of_pip)) | {"cert": "/etc/ssl/outside.crt"}
-        (root / "etc/pip.conf").write_text("\n".join(["[global]", *map("=".join, options.items())]))
-        shell('apt-config dump Acquire::http > "$1/etc/apt/apt.conf.d/outside"', root)
-        self.checkout.mkdir(parents=True)
-        shell('cd "$1"; git ls-files -z | tar -c --null -T - | tar -x -C "$2"', ROOT, self.checkout)
+        copy_package_sources(root)
+        copy_checkout(self.checkout)
         shell('chroot "$1" sh -ec "useradd owner; chown -R owner: /home/owner; chmod -R go= /home/owner"', root)
 
     def boot(self) -> None:

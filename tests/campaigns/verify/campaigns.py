@@ -108,6 +108,10 @@ GROUPS: Final = {
             "one-machine", f"{_RUN}.one_machine", 20,
             needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="it needs root",
         ),
+        Campaign(
+            "containers", f"{_RUN}.containers", 20, skip_reason="it needs root and cgroup v1",
+            needs=("mmdebstrap", "micromamba", "slirp4netns", "chromium", "age-keygen", "jq", "openssl"),
+        ),
     ),
     "redis": (
         Campaign("redis-monitoring", f"{_LIBRARIES} monitoring", 1, needs=("prometheus-redis-exporter", "redis-cli")),

@@ -1,0 +1,142 @@
+"""The operator's steps. A broken promise ends the campaign with an AssertionError."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from tests.campaigns.containers.hosts import CONTROLLERS, Terminal, docker, kubernetes, prepare
+from tests.campaigns.containers.visitors import PASSWORD, Visitors
+from tests.campaigns.drill.servers import PAGE, blocks_of
+from tests.campaigns.verify import NOT_RUN
+
+_SERVICES: Final = ("users", "orders", "worker", "pages")
+_INCREMENT: Final = (
+    "python -c \"import redis; print('count', redis.from_url('rediss://jobs:$SECRET@{}:6379',"
+    " ssl_ca_certs='/certs/ca.pem').incr('count'))\""
+)
+
+
+def say(text: str) -> None:
+    print(time.strftime("%T"), text, flush=True)
+
+
+def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, in_users: str, mail: str) -> None:
+    """Create the admin, pay for an order, and check an email. `in_users` prefixes a command for the user service."""
+    terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
+    visitors.pay_for_first_order(*blocks_of("The first order"))
+    visitors.check_internal_paths_are_hidden()
+    visitors.register()
+    visitors.request_password_reset()
+    terminal.run(f"eventually {in_users} grep -r {visitors.url}/ {mail}")
+    say(f"an order is paid at {visitors.url}, and emails link to that address")
+
+
+def run_compose(terminal: Terminal) -> None:
+    start, create_admin, add_redis_key, upgrade = blocks_of("Containers")
+
+    def started(but: str = "") -> set[str]:
+        lines = terminal.run("docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(dc ps --quiet)").splitlines()
+        return {line for line in lines if not line.startswith(f"/shop-{but}-")}
+
+    output = terminal.run(start)
+    assert not re.search(r"Pulling|pull access denied", output), output
+    assert set(terminal.run("docker inspect --format '{{.RestartCount}}' $(dc ps --all --quiet)").split()) == {"0"}
+    say("Compose has started, without a pull or a crash")
+    visitors = Visitors("localhost", 8443)
+    open_shop(terminal, create_admin, visitors, "dc exec users", "/data/mail")
+
+    terminal.run(f"SECRET=$({add_redis_key.strip()} --output json | jq -r .secret)")
+    for count, gateway in enumerate(("redis", "redis-standby"), 1):
+        assert f"count {count}" in terminal.run(f"dc run --rm access {_INCREMENT.format(gateway)}")
+    terminal.run("curl --fail --silent --insecure https://localhost:7400/")
+
+    changes = [(name, f"dc restart {name}") for name in (*_SERVICES, "n1")]
+    changes += [("worker", "dc up --detach --no-deps --scale worker=2 worker"), ("users", upgrade)]
+    with visitors.buying():
+        for name, command in changes:
+            everything, others = started(), started(but=name)
+            terminal.run(command)
+            assert started() != everything, command
+            assert started(but=name) == others, command
+    terminal.run("dc exec backup kvstore backup --check /data/store; dc down --volumes")
+    say(f"Compose: {len(visitors.orders)} orders during restarts, none lost, {len(visitors.failures)} retries")
+
+
+def run_kubernetes(terminal: Terminal) -> None:
+    def pods(but: str = "") -> dict[str, int]:
+        """Return how often each pod has crashed, by its unique id."""
+        items = json.loads(terminal.run(f"k get pods --selector 'app!={but}' --output json"))["items"]
+        return {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["restartCount"] for pod in items}
+
+    def roll_out(kind: str, name: str, command: str, replicas: int) -> None:
+        others = pods(but=name)
+        terminal.run(f"""{command}
+            k rollout status {kind}/{name} --timeout 10m
+            is_settled() {{ test "$(k get pods --selector app={name} --output name | wc -l)" = {replicas}; }}
+            eventually is_settled
+            k wait --for condition=Ready pods --selector app={name} --timeout 5m""")
+        assert pods(but=name) == others, command
+
+    terminal.run(*blocks_of("Start the store"))
+    terminal.run("openssl req -x509 -newkey rsa:2048 -nodes -keyout proxy.key -out proxy.pem -subj /CN=$DOMAIN")
+    start, create_admin = blocks_of("Start the shop")
+    terminal.run(start)
+    add_redis, switch = blocks_of("Redis gateways")
+    (secret,) = re.findall(r"jobs:(.*?)@", terminal.run(add_redis))
+    assert set(pods().values()) == {0}
+    templates = json.loads(terminal.run("k get pods --output json"))["items"]
+    assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in templates)
+    requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in templates]
+    cpus = sum(int(one[:-1]) if one.endswith("m") else 1000 * int(one) for one in requests) / 1000
+    assert f"{cpus} CPUs" in PAGE.read_text()
+    say(f"Kubernetes runs {len(templates)} pods, which request {cpus} CPUs, without a crash")
+
+    visitors = Visitors("shop.example", 443)
+    terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
+    open_shop(terminal, create_admin, visitors, "in_users", "/tmp/mail")
+    increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT.format('redis')}"
+    assert "count 1" in terminal.run(increment)
+    terminal.run(f"{switch}k scale deployment/redis --replicas 0; k wait --for delete pods -l role=active --timeout 5m")
+    assert "count 2" in terminal.run(increment)
+
+    with visitors.buying():
+        for name in _SERVICES:
+            roll_out("deployment", name, f"k scale deployment/{name} --replicas 3", 3)
+            roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
+            roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
+            say(f"{name} was scaled and restarted on its own")
+        roll_out("statefulset", "kvstore", *blocks_of("Replace a lost disk"), 3)
+        assert "3 of 3" in terminal.run("kvstore health")
+        leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
+        roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
+        roll_out("statefulset", "kvstore", "k rollout restart statefulset/kvstore", 3)
+        say("the store has survived a lost disk, a deleted leader and a rolling restart")
+    assert not visitors.failures, "\n".join(visitors.failures)
+    terminal.run("k exec backup-0 -- kvstore backup --check /data/store")
+    say(f"Kubernetes: {len(visitors.orders)} orders, none lost, and no failed request")
+
+
+def main() -> None:
+    prepare()
+    settings, build = blocks_of("Kubernetes")
+    with docker() as terminal:
+        run_compose(terminal)
+        terminal.run(settings + build.replace("docker push", "docker save --output /cache/run/images.tar pause:1"))
+    with kubernetes() as terminal:
+        terminal.run(settings)
+        run_kubernetes(terminal)
+
+
+if __name__ == "__main__":
+    if os.geteuid() or not all(Path(f"/sys/fs/cgroup/{one}/tasks").exists() for one in CONTROLLERS):
+        print("This campaign runs Docker and Kubernetes in namespaces, and needs root and cgroup v1.")
+        sys.exit(NOT_RUN)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    main()

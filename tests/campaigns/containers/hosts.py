@@ -1,0 +1,171 @@
+"""Simulated hosts for Docker and Kubernetes, and shells on them."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from tests.campaigns.one_machine.machine import copy_checkout, copy_package_sources, shell
+from tests.support.imports import ROOT
+from tests.support.patience import block_until
+
+CACHE: Final = ROOT / "build/containers"
+RUN: Final = CACHE / "run"
+CONTROLLERS: Final = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "systemd")
+_HERE: Final = Path(__file__).parent
+_COMMAND_S: Final = 1200  # building the image on a busy machine
+_NODES: Final = "12345"  # each reports this machine's cores, and two each are enough for the pods' requests
+_PACKAGES: Final = (
+    "docker.io,docker-cli,docker-buildx,docker-compose,containerd,runc,containernetworking-plugins,etcd-server,"
+    "iptables,nftables,iproute2,conntrack,curl,jq,openssl,ca-certificates,procps,mount,catatonit"
+)
+_FUNCTIONS: Final = """
+daemon() { "$@" < /dev/null > "/state/$1.log" 2>&1 & }
+eventually() { for _ in $(seq 600); do "$@" > /dev/null 2>&1 && return; sleep 0.5; done; "$@"; }
+"""
+
+
+def prepare() -> None:
+    """Download what the cache lacks, and replace the files of the last run with a copy of this checkout."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    # Debian 12's Docker is too old for compose.yaml, so the hosts run Debian 13.
+    for name, command in {
+        "debian-13": f'mmdebstrap --quiet --variant=apt --include={_PACKAGES} trixie "$1"',
+        "debian-12.tar": 'mmdebstrap --quiet --variant=apt --format=tar bookworm "$1"',
+        "kubernetes": 'micromamba create --yes --quiet --prefix "$1" --channel conda-forge'
+        " kubernetes-server kubernetes-node kubernetes-client coredns traefik",
+    }.items():
+        if not (CACHE / name).exists():
+            shell(f'rm -rf "$1"; {command}; mv "$1" "$2"', CACHE / "unfinished", CACHE / name)
+    shell('rm -rf "$1"', RUN)
+    copy_checkout(RUN / "checkout")
+    copy_package_sources(RUN / "package-sources")
+
+
+class Terminal:
+    """A shell that keeps its variables and functions between commands."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+
+    def run(self, commands: str) -> str:
+        """Return the output of commands. Raises AssertionError if one fails, which also ends the shell."""
+        assert self._process.stdin
+        assert self._process.stdout
+        print(f"{{ {commands}\n}} < /dev/null; printf '\\n\\0\\n'", file=self._process.stdin, flush=True)
+        watchdog = threading.Timer(_COMMAND_S, os.killpg, (self._process.pid, signal.SIGKILL))
+        watchdog.start()
+        output = ""
+        try:
+            while (line := self._process.stdout.readline()) != "\0\n":
+                assert line, f"{commands}\n{output}"
+                output += line
+        finally:
+            watchdog.cancel()
+        return output.strip()
+
+
+@contextmanager
+def _terminal(*prefix: str | Path, path: str, run: Path) -> Iterator[Terminal]:
+    """Open a shell in the copy of the checkout. `run` is the path at which that shell sees `RUN`."""
+    variables = f"HOME={run}", f"KUBECONFIG={run}/kubeconfig", f"PATH={path}:{run.parent}/kubernetes/bin"
+    command = [*prefix, "env", "-i", f"--chdir={run}/checkout", *variables, "bash", "-eu"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True, start_new_session=True
+    ) as process:
+        try:
+            terminal = Terminal(process)
+            # After a failure, background jobs must not keep the output open.
+            terminal.run(f"{_FUNCTIONS}trap 'kill $(jobs -p) 2> /dev/null' EXIT")
+            yield terminal
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def _join(groups: list[Path]) -> list[str]:
+    """Return a prefix that runs a command in these cgroups."""
+    return ["sh", "-ec", "".join(f"echo $$ > '{group}/cgroup.procs'; " for group in groups) + 'exec "$@"', "sh"]
+
+
+def _remove_cgroup(group: Path) -> None:
+    """Remove a cgroup and those below it, as soon as their processes have ended."""
+    remove = ["find", str(group), "-depth", "-type", "d", "-delete"]
+    block_until(lambda: not subprocess.run(remove, capture_output=True).returncode)
+
+
+@contextmanager
+def _host(name: str) -> Iterator[tuple[int, Terminal]]:
+    """Start a host with its own network, mounts, processes and cgroups. Yield its first process and a root shell."""
+    (RUN / name).mkdir()
+    own = dict(re.findall(r"(\w+):(/.*)", Path("/proc/self/cgroup").read_text()))
+    # The groups are below those of this process, so that its limits still apply.
+    groups = [Path(f"/sys/fs/cgroup/{one}{own[one]}/kvstore-{os.getpid()}-{name}") for one in CONTROLLERS]
+    with ExitStack() as stack:
+        for group in groups:
+            group.mkdir()
+            stack.callback(_remove_cgroup, group)
+            for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # these are empty at first
+                file.write_text((group.parent / file.name).read_text())
+        namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
+        command = [*_join(groups), "unshare", *namespaces, "bash", _HERE / "host.sh", CACHE, name, *CONTROLLERS]
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        stack.callback(process.kill)
+        assert process.stdout
+        assert process.stdout.readline() == b"ready\n", f"the host {name} did not start"
+        pid = int(subprocess.check_output(["pgrep", "--parent", str(process.pid)]))
+        enter = [*_join(groups), "nsenter", "--all", f"--target={pid}"]
+        yield pid, stack.enter_context(_terminal(*enter, path="/usr/sbin:/usr/bin", run=Path("/cache/run")))
+
+
+@contextmanager
+def _network_of(pid: int) -> Iterator[None]:
+    """Move this thread, and the threads and processes that it starts, into the network of a host."""
+    setns = ctypes.CDLL(None).setns
+    with open("/proc/thread-self/ns/net") as outside, open(f"/proc/{pid}/ns/net") as inside:
+        assert setns(inside.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            assert setns(outside.fileno(), 0) == 0
+
+
+@contextmanager
+def docker() -> Iterator[Terminal]:
+    """Start Docker, and enter its host's network, from which connections can only go out. Yield a shell there."""
+    with _host("docker") as (pid, terminal):
+        router = ["slirp4netns", "--configure", "--disable-host-loopback", "--exit-fd=0", str(pid), "tap0"]
+        with subprocess.Popen(router, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL), _network_of(pid):
+            terminal.run(f"eventually grep tap0 /proc/net/route\n{(_HERE / 'docker.sh').read_text()}")
+            yield terminal
+
+
+@contextmanager
+def kubernetes() -> Iterator[Terminal]:
+    """Start a cluster whose nodes have the images of `RUN`/images.tar, and enter the network of its control plane.
+    Yield the operator's shell, which has kubectl and the programs of this machine."""
+    functions = (_HERE / "kubernetes.sh").read_text()
+    with ExitStack() as stack:
+        control_pid, control = stack.enter_context(_host("control"))
+        control.run(f"{functions}start_control_plane {' '.join(_NODES)}")
+        stack.enter_context(_network_of(control_pid))
+        nodes, commands = [], []
+        for n in _NODES:
+            pid, node = stack.enter_context(_host(f"node{n}"))
+            shell(f"ip link add to{n} type veth peer name eth0 netns {pid}; ip link set to{n} master lan up")
+            nodes.append(node)
+            commands.append(f"{functions}start_node {n} {' '.join(_NODES.replace(n, ''))}")
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Terminal.run, nodes, commands))
+        yield stack.enter_context(_terminal(path=f"{Path(sys.executable).parent}:/usr/bin", run=RUN))

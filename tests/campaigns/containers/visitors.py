@@ -1,0 +1,168 @@
+"""The owner and the customers, who reach the shop only through its proxy or Ingress."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, HTTPException
+from typing import Any, Final
+
+import pyotp
+from playwright.sync_api import expect, sync_playwright
+
+from services.contracts.credit import REQUESTS_PATH
+from services.contracts.events import INBOX_PATH
+from services.contracts.users import ERASED_CONTACTS_PATH
+from tests.services.pages.journeys import Person
+from tests.support.browser import chromium
+from tests.support.patience import PATIENCE_S
+
+OWNER: Final = "you@example.com"
+PASSWORD: Final = "copper-lantern-23"
+_ADDRESS: Final = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+_TOKEN_S: Final = 300  # half of a token's lifetime
+
+
+class Visitors:
+    """`orders` contains the ids of the orders placed through the API, and `failures` the requests that were retried."""
+
+    def __init__(self, domain: str, port: int) -> None:
+        self.url = f"https://{domain}:{port}".removesuffix(":443")
+        self.orders: list[int] = []
+        self.failures: list[str] = []
+        self._domain, self._port = domain, port
+        self._account = {"email": "bob@example.com", "password": "marble-orchard-31"}
+        self._session: dict[str, str] = {}
+        self._session_ends_s = 0.0
+        self._tls = ssl.create_default_context()
+        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+
+    def _send(self, service: str, method: str, path: str, body: Any, headers: dict[str, str]) -> tuple[int, str]:
+        """Return the status and the body, or 0 and the error."""
+        host = f"{service}.{self._domain}".removeprefix("pages.")
+        try:
+            with closing(HTTPConnection(host, self._port)) as connection:
+                plain = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
+                connection.sock = self._tls.wrap_socket(plain, server_hostname=host)
+                connection.request(method, path, None if body is None else json.dumps(body), headers)
+                response = connection.getresponse()
+                return response.status, response.read().decode()
+        except (OSError, HTTPException) as error:
+            return 0, repr(error)
+
+    def call(self, service: str, method: str, path: str, body: Any = None, token: str = "") -> str:
+        """Return the response's body. While the shop is unavailable, retry with the same idempotency key."""
+        headers = {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
+        headers |= {"Authorization": f"Bearer {token}"} if token else {}
+        deadline_s = time.monotonic() + PATIENCE_S
+        while True:
+            status, text = self._send(service, method, path, body, headers)
+            if 200 <= status < 300:
+                return text
+            self.failures.append(f"{time.strftime('%T')} {method} {service}{path}: {status} {text[:300]}")
+            assert status in (0, 502, 503, 504), self.failures[-1]
+            assert time.monotonic() < deadline_s, self.failures[-1]
+            time.sleep(0.5)
+
+    def pay_for_first_order(self, products_csv: str) -> None:
+        """Follow the page's section "The first order" in a browser."""
+        expect.set_options(timeout=PATIENCE_S * 1000)
+        self.call("pages", "GET", "/readyz")
+        options = ["--host-resolver-rules=MAP * 127.0.0.1"]
+        with sync_playwright() as driver, driver.chromium.launch(executable_path=chromium(), args=options) as browser:
+            owner, customer = (
+                Person(browser.new_page(base_url=self.url, locale="en-GB", ignore_https_errors=True)) for _ in range(2)
+            )
+            for person in (owner, customer):
+                person.page.set_default_timeout(PATIENCE_S * 1000)
+            _open_shop(owner, products_csv)
+            customer.page.goto("/")
+            customer.press(re.compile("Cup"))
+            customer.press("Add to cart")
+            customer.press("Go to checkout")
+            customer.page.get_by_label("Country").first.select_option("DE")
+            address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
+            customer.type({"Email": "ada@example.com", **address})
+            customer.press(re.compile("Order and pay"))
+            customer.sees("main", "IBAN DE00")
+            owner.page.goto("/staff/orders")
+            owner.page.locator("main a[href^='/staff/orders/']").first.click()
+            form = owner.unfold("Mark as paid")
+            owner.type({"Number of the bank statement": "1"}, form)
+            form.locator("button", has_text="Mark as paid").click()
+            customer.sees("#waits", "prepared for shipment")
+
+    def check_internal_paths_are_hidden(self) -> None:
+        for service, path in (("orders", INBOX_PATH), ("users", REQUESTS_PATH), ("users", ERASED_CONTACTS_PATH)):
+            status, text = self._send(service, "POST", path, {}, {})
+            assert status in (404, 503), (path, status, text)
+            assert not text.startswith("{"), f"{path} reached the service: {text}"
+
+    def register(self) -> None:
+        self.call("users", "POST", "/v1/users", self._account | {"name": "Bob", "age": 36})
+
+    def request_password_reset(self) -> None:
+        self.call("users", "POST", "/v1/password-resets", {"email": self._account["email"]})
+
+    def _token(self, kind: str) -> str:
+        if time.monotonic() > self._session_ends_s:
+            self._session = json.loads(self.call("users", "POST", "/v1/sessions", self._account))
+            self._session_ends_s = time.monotonic() + _TOKEN_S
+        return self._session[f"{kind}_token"]
+
+    def _buy(self) -> None:
+        """Use each service. The order is cancelled, because a customer may have only a few unpaid ones."""
+        self.call("pages", "GET", "/")
+        self.call("users", "GET", "/v1/users/me", token=self._token("account"))
+        token, order = self._token("access"), {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS}
+        self.orders.append(json.loads(self.call("orders", "POST", "/v1/orders", order, token))["id"])
+        self.call("orders", "POST", f"/v1/orders/{self.orders[-1]}/cancel", {"reason": "test"}, token)
+
+    @contextmanager
+    def buying(self) -> Iterator[None]:
+        """Place orders throughout the block, and then check that none is lost."""
+        done = threading.Event()
+
+        def keep_buying() -> None:
+            while not done.wait(1):  # the customer's pace
+                self._buy()
+
+        self._buy()
+        self.failures.clear()
+        with ThreadPoolExecutor() as pool:
+            customer = pool.submit(keep_buying)
+            try:
+                yield
+            finally:
+                done.set()
+            customer.result()
+        self._buy()
+        assert len(set(self.orders)) == len(self.orders)
+        for order in self.orders:
+            self.call("orders", "GET", f"/v1/orders/{order}", token=self._token("access"))
+
+
+def _open_shop(owner: Person, products_csv: str) -> None:
+    page = owner.page
+    page.goto("/staff")
+    owner.type({"Email": OWNER, "Password": PASSWORD})
+    owner.press("Sign in")
+    owner.type({"Password": PASSWORD})
+    owner.press("Set it up")
+    owner.type({"Code from your app": pyotp.TOTP(page.locator("#secret").inner_text().replace(" ", "")).now()})
+    owner.press("Turn it on")
+    owner.press("Setup")
+    owner.press("Import a file")
+    file = {"name": "products.csv", "mimeType": "text/csv", "buffer": products_csv.encode()}
+    page.get_by_label("CSV file").set_input_files(file)
+    page.get_by_label("Currency of the prices").select_option("EUR")
+    owner.press("Import")
+    expect(page.get_by_role("heading", name="Import complete")).to_be_visible()
