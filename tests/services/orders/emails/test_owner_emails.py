@@ -55,7 +55,7 @@ async def test_the_owner_is_told_of_an_order_a_return_and_a_hold(
         assert "Jackpot" not in (await outbox.next("order-return")).text
         await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
         approved = await outbox.next("order-return")
-        assert ("is approved" in approved.subject, "Send it to 1 Yard." in approved.text) == (True, True)
+        assert ("has been approved" in approved.subject, "Send it to 1 Yard." in approved.text) == (True, True)
 
 
 async def test_a_summary_leaves_out_what_staff_have_done_meanwhile(paid: PaidShop) -> None:

@@ -56,7 +56,7 @@ async def test_after_back_at_the_bank_the_unpaid_order_can_be_paid_in_each_other
     await customer.waits_for("IBAN DE00 1234 Amount €200.00", "#payment")
     await customer.submit("pay", {"way": "cash_on_delivery"})
     await customer.waits_for("Confirmed", "#state")
-    assert "collects €200.00 on delivery" in customer.text("#waits")
+    assert "will collect €200.00 on delivery" in customer.text("#waits")
     assert "Paid" not in customer.text("#progress")
     assert "Your cart is empty" in (await customer.open("/cart")).text()
     await (await customer.open(order)).submit("cancel", {"reason": "I forgot the cups"})
