@@ -209,7 +209,13 @@ def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_respon
 
 
 def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Running) -> None:
-    guest = Person(shop.window(viewport=NARROW))
+    staff, guest = Person(shop.window()), Person(shop.window(viewport=NARROW))
+    journeys.sign_in(staff, shop)
+    staff.page.goto("/products/demo-cup")
+    staff.press("Edit")
+    staff.type({"Quantity to add": "3", "Reason": "Other tests have bought the cups"})
+    staff.press("Save")
+    staff.sees("#notice", "saved")
     page = guest.page
     page.goto("/products/demo-cup")
     page.get_by_role("button", name="Enlarge image").click()
