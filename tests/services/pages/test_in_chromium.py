@@ -143,7 +143,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
         block_until(lambda: page.goto(order_url) and words in " ".join(page.locator(selector).inner_text().split()))
 
     page.goto("/")
-    page.locator("[name=q]").first.fill("A cupp")
+    page.locator("[name=q]").first.fill("demo cupp")
     with page.expect_navigation():
         page.keyboard.press("Enter")
     with page.expect_navigation():
