@@ -143,11 +143,11 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
         block_until(lambda: page.goto(order_url) and words in " ".join(page.locator(selector).inner_text().split()))
 
     page.goto("/")
-    page.locator("[name=q]").first.fill("demo cupp")
+    page.locator("[name=q]").first.fill("cupp")
     with page.expect_navigation():
         page.keyboard.press("Enter")
     with page.expect_navigation():
-        page.locator(".products a[href='/products/demo-cup']").click()
+        page.locator(".products").get_by_text("A cup", exact=True).click()
     page.locator("#add [name=quantity]").fill("3")
     submit("#add")
     page.goto("/checkout")
