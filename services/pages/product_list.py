@@ -26,8 +26,8 @@ _SORTS: Final = {
 
 
 class Listing(Struct, frozen=True):
-    """A page of products, and what its form needs. `sorts` are the choices with their texts, the default first. The
-    form's prices are in `currency`, which is empty if there is no product. `wrong_prices` are its invalid fields."""
+    """A page of products, and what its form needs. `sorts` are the choices with their texts. The prices of the form are
+    in `currency`, which is empty if there is no product. `wrong_prices` are the fields that hold no amount."""
 
     page: ProductList
     sorts: list[tuple[str, str]]
@@ -35,9 +35,9 @@ class Listing(Struct, frozen=True):
     wrong_prices: list[str]
 
 
-async def read_listing(visit: Visit, default_sort: Sort, **filters: str | None) -> Listing:
-    """Return the products that the address asks for. `default_sort` applies unless it has a search or another order.
-    `filters` are further parameters of the search. Raises `Refusal`."""
+async def read_listing(visit: Visit, **filters: str | None) -> Listing:
+    """Return the products that the address asks for. `filters` are further parameters of the search. Raises
+    `Refusal`."""
     words, sort, currency = (
         visit.parameter("q")[:SEARCH_CHARS_MAX],
         visit.parameter("sort"),
@@ -46,12 +46,10 @@ async def read_listing(visit: Visit, default_sort: Sort, **filters: str | None) 
     currency = currency if currency in MINOR_DIGITS else ""
     typed = {name: text for name in ("min_price", "max_price") if currency and (text := visit.parameter(name))}
     prices = {name: visit.reader.parse_amount(text, currency) for name, text in typed.items()}
-    default_sort = Sort.RELEVANCE if words else default_sort
-    sorts = dict.fromkeys([default_sort, *(one for one in _SORTS if one is not Sort.RELEVANCE)])
     parameters: dict[str, str | int | None] = {
         "q": words,
         "allow_partial": "true",
-        "sort": sort if sort in _SORTS else default_sort,
+        "sort": sort if sort in _SORTS else None,
         "category": visit.parameter("category"),
         "currency": currency if prices else None,
         **{name: min(price, PRICE_MAX) for name, price in prices.items() if price is not None},
@@ -68,7 +66,7 @@ async def read_listing(visit: Visit, default_sort: Sort, **filters: str | None) 
         cursor = page.next_cursor
     return Listing(
         replace(page, data=products),
-        [(one.value, visit.reader.text(_SORTS[one])) for one in sorts],
+        [(one.value, visit.reader.text(text)) for one, text in _SORTS.items() if words or one is not Sort.RELEVANCE],
         products[0].currency if products else currency,
         [name for name, price in prices.items() if price is None],
     )

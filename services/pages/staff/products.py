@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.contracts.catalogue.product_lists import Sort
 from services.pages.product_list import read_listing
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -21,7 +20,7 @@ _FILTERS: Final = {
 
 async def show_products(visit: Visit) -> View:
     filters = _FILTERS.get(visit.parameter("show"), {})
-    listing, categories = await asyncio.gather(read_listing(visit, Sort.NAME, **filters), read_categories(visit))
+    listing, categories = await asyncio.gather(read_listing(visit, **filters), read_categories(visit))
     choices = [(str(category.id), " › ".join(category.path)) for category in categories]
     return View("staff/products.html", listing=listing, categories=choices)
 
