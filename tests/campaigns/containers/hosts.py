@@ -49,6 +49,7 @@ def prepare() -> None:
             shell(f'rm -rf "$1"; {command}; mv "$1" "$2"', CACHE / "unfinished", CACHE / name)
     shell('rm -rf "$1"', RUN)
     copy_checkout(RUN / "checkout")
+    shell('chmod -R go= "$1"', RUN / "checkout/services")  # as with umask 077, which must not break the image
     copy_package_sources(RUN / "package-sources")
 
 
