@@ -7,7 +7,7 @@ spec:
   ports:
     - {name: http, port: 80, targetPort: http}
 ---
-# Let your Ingress controller accept bodies of 9 MiB, for the images of products.
+# Let your Ingress controller accept bodies of 65 MiB, for images and imports.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
