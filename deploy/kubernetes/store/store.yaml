@@ -26,7 +26,7 @@ spec:
   selector:
     matchLabels: {app: kvstore}
 ---
-# Nodes that join a running cluster, such as "kvstore-3 kvstore-4". Empty it when they have joined.
+# Nodes that join the running cluster after losing their disk, such as "kvstore-2". Empty it when they have joined.
 apiVersion: v1
 kind: ConfigMap
 metadata:
