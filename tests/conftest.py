@@ -60,6 +60,7 @@ _LONGEST = (
     "test_growth.py",
     "test_upgrade.py",
     "test_order_rules.py",
+    "test_releases.py",
     "test_readme.py",
 )
 

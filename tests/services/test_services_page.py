@@ -105,13 +105,17 @@ def test_an_order_can_keep_every_reason_for_attention() -> None:
 
 
 def _reason_codes() -> Iterator[str]:
+    calls = ("Again", "Park", "again", "want_attention")
     for path in (ROOT / "services").rglob("*.py"):
-        tree = ast.parse(path.read_text(encoding="utf-8"))
+        source = path.read_text(encoding="utf-8")
+        if not any(f"{name}(" in source for name in calls):  # parsing all files takes several seconds
+            continue
+        tree = ast.parse(source)
         for node in ast.walk(tree):
             if not isinstance(node, ast.Call):
                 continue
             name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-            if name in ("Again", "Park", "again", "want_attention") and node.args:
+            if name in calls and node.args:
                 first = node.args[0]
                 if isinstance(first, ast.Constant):
                     yield str(first.value)

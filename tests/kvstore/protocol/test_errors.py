@@ -13,7 +13,7 @@ KVSTORE = Path(__file__).parents[3] / "kvstore"
 
 def codes_in(source: str) -> Iterator[str]:
     """Return every literal that is passed as `code=`."""
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(ast.parse(source)) if "code=" in source else ():
         if isinstance(node, ast.keyword) and node.arg == "code" and isinstance(node.value, ast.Constant):
             yield str(node.value.value)
 
