@@ -87,7 +87,7 @@ from kvstore.protocol.model import (
     unchanged,
 )
 
-__version__ = "2.0.0"
+__version__ = "3.0.0"
 
 __all__ = [
     "AccessDenied",
