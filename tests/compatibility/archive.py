@@ -4,6 +4,7 @@
 |---|---|
 | `store/` | the data directory of a store with one node |
 | `shop.backup` | a backup of this store |
+| `backups/`, `age.key` | since 3.0.0: a follower's signed backups of another store, and their private key |
 | `erased-accounts` | the user service's list |
 | `psp/` | the books of the sandbox payment provider |
 | `facts.json` | `Facts` |
@@ -15,6 +16,7 @@ import os
 import zipfile
 from pathlib import Path
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 from msgspec import Struct
@@ -30,11 +32,14 @@ class Facts(Struct, frozen=True):
     - `admin`, `customer`, `erased`: emails. All these accounts have the `password`.
     - `orders`: ids, by what has happened to the order.
     - `answers`: what the order service has answered the admin, by path. None of them changes with time.
+      Of an order's overview, only the grants, the balance and the withdrawals are kept.
     - `own_responses`: what the user service has answered the customer.
     - `redis`: commands, each with its reply.
     - `second_factors`: the secret of the authenticator app, by the email of staff who have one.
     - `stock`: the figures that staff saw, by SKU. 1.0.0 has them in its records.
     - `api_key`: the secret of a key that may read orders. 1.0.0 has none.
+    - `images`: the SHA-256 of uploaded images as the shop served them, by path. Since 3.0.0.
+    - `devices`: the values of the keys `("devices", UUID)`, by UUID. Since 3.0.0.
     """
 
     secrets: dict[str, str]
@@ -49,6 +54,8 @@ class Facts(Struct, frozen=True):
     second_factors: dict[str, str] = {}
     stock: dict[str, dict[str, int]] = {}
     api_key: str = ""
+    images: dict[str, str] = {}
+    devices: dict[UUID, str] = {}
 
 
 def pack(directory: Path, facts: Facts, archive: Path) -> None:

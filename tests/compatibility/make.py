@@ -7,9 +7,11 @@ import secrets
 import tempfile
 from contextlib import chdir
 from datetime import UTC, datetime
+from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from uuid import UUID
 
 import click
 import pyotp
@@ -23,6 +25,7 @@ from services.contracts.catalogue.products import escaped
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.staff.index import OrderIndex
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
@@ -31,6 +34,8 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Facts, pack
+from tests.kvstore.backup.test_follow import Site
+from tests.kvstore.cli.test_encrypted_backups import key as new_write_key
 from tests.support.environment import work_folder
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import PATIENCE_S
@@ -46,7 +51,10 @@ from tests.support.stores import embedded_store
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
-_COUNTED: Final = ("cup", "pot", "leaflet", "bowl", _SHIRTS[0])
+_COUNTED: Final = ("cup", "pot", "leaflet", "bowl", "tea", _SHIRTS[0])
+_UPLOADS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
+# The second UUID contains the bytes that a key has to escape.
+_DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
 # Each write, and a read that shows it. No key ends within a thousand years.
 _REDIS: Final = {
     "SET text hello PXAT 40000000000000": "PEXPIRETIME text",
@@ -74,6 +82,7 @@ def main(replace: bool) -> None:
 
 
 async def _make(directory: Path, keys: dict[str, str]) -> Facts:
+    await _sign_backups(directory)
     async with (
         embedded_store(directory / "store") as store,
         with_programs(store),
@@ -83,22 +92,31 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
         paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
         orders = await be_busy(paid)
-        paths = await _set_up(paid)
-        orders |= await _sell(paid)
+        paths = await _set_up(paid) + await _add_tea(paid)
+        orders |= await _sell(paid) | await _sell_tea(paid) | await _grant(paid)
+        orders["withdrawn"] = await _withdraw(paid, orders["unreserved"])
         orders["disputed"] = await _dispute(paid)
         erased, orders["erased"] = await _erase_somebody(paid)
         factors = await _enrol_somebody(paid)
         key = await paid.did(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         await paid.stop_workers()
+        await paid.did(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
         await compare_erased(store, directory / "erased-accounts")
-        for name in ("returned", "cancelled", "guest", "to ship", "disputed"):
+        for name in ("returned", "cancelled", "guest", "to ship", "disputed", "pickup", "grants", "withdrawn"):
             order = f"/v1/orders/{orders[name]}"
             paths += [f"{order}/{part}" for part in ("ship-to", "contact", "shipments", "returns", "refunds", "notes")]
             paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
-        paths.append(f"/v1/orders/{orders['returned']}")
+        paths += [f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved")]
+        paths += ["/v1/withdrawals", "/v1/products/tea/stock/adjustments"]
         responses = {path: await paid.get(path, paid.staff) for path in paths}
+        for order_id in orders.values():
+            overview = await paid.get(path := f"/v1/orders/{order_id}/overview", paid.staff)
+            if overview["grants"] or overview["withdrawals"]:
+                responses[path] = {part: overview[part] for part in ("grants", "balance", "withdrawals")}
+        images = {path: sha256(await (await paid.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
+        await store.txn(success=[kvstore.Put(("devices", one), name.encode()) for one, name in _DEVICES.items()])
         levels = [await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) for sku in _COUNTED]
         stock = {level.pop("sku"): level for level in levels}
         own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
@@ -110,20 +128,34 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
         emails = (paid.staff.email, paid.buyer.email, erased)
-        return Facts(keys, PASSWORD, *emails, orders, responses, own_responses, replies, factors, stock, key["secret"])
+        seen = (responses, own_responses, replies)
+        return Facts(keys, PASSWORD, *emails, orders, *seen, factors, stock, key["secret"], images, _DEVICES)
+
+
+async def _sign_backups(directory: Path) -> None:
+    """Write a follower's encrypted and signed backups of a store with one record: a base, and a later change."""
+    write_key = new_write_key(directory / "age.key")
+    async with embedded_store(work_folder() / "followed") as store:
+        for value in (b"in the base", b"in a change"):
+            await store.put(b"signed", value)
+            await Site(store, directory).catch_up(write_key)
 
 
 async def _set_up(paid: PaidShop) -> list[str]:
     """Give the shop its settings, and a product with variants. Return the paths that show them."""
     settings = {
-        "/v1/shop": {"name": "Tea & Linen 茶"},
+        "/v1/shop": {"name": "Tea & Linen 茶", "colour": "#1f5c4d", "shows_name": True},
         "/v1/shop/texts/terms/en": {"text": "We deliver.\nYou pay."},
+        "/v1/shop/texts/about-us/en": {"title": "About us", "text": "<h2>Our story</h2><p>We like <b>tea</b>.</p>"},
+        "/v1/shop/unpaid-budget": {"stock_percent": 30, "orders": 500, "emails_per_hour": 40},
         "/v1/price-tables": TABLES,
         "/v1/coupons/FIVE": COUPONS["FIVE"],
     }
     for path, body in settings.items():
         await _as_staff(paid, "PUT", path, json=body)
-    await _as_staff(paid, "PUT", "/v1/shop/logo", data=_IMAGE)
+    await _as_staff(paid, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
+    for path in _UPLOADS:
+        await _as_staff(paid, "PUT", path, data=_IMAGE)
     await _as_staff(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
     await paid.did(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
     parent = await paid.did(paid.staff, "/v1/categories", {"name": "Home & Garden"})
@@ -136,9 +168,15 @@ async def _set_up(paid: PaidShop) -> list[str]:
             {"sku": _SHIRTS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
         ],
     }  # fmt: skip
-    product = f"/v1/catalogue/products/{(await paid.did(paid.staff, '/v1/catalogue/products', shirt))['id']}"
+    product_id = (await paid.did(paid.staff, "/v1/catalogue/products", shirt))["id"]
+    product = f"/v1/catalogue/products/{product_id}"
     await _as_staff(paid, "POST", f"{product}/pictures", data=_IMAGE)
     await paid.did(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
+    revision = (await paid.get("/v1/catalogue/prior-prices", paid.staff))["revision"]
+    confirmation = {"revision": revision, "product_id": product_id}
+    assert (await paid.did(paid.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
+    home = {"headline": "Slow days", "intro": "For home", "product_ids": [product_id], "category_ids": [category["id"]]}
+    await _as_staff(paid, "PUT", "/v1/shop/home", json=home)
     file = "SKU,Name,Regular price,Stock\nbowl,Bowl 1.5 l + lid ä,9.50,5\nbad,Bad,none,5\n"
     await _as_staff(paid, "POST", "/v1/imports?currency=EUR", data=file.encode())
     await _until(paid, "/v1/imports/latest", "state", "done")
@@ -148,8 +186,27 @@ async def _set_up(paid: PaidShop) -> list[str]:
         *settings,
         "/v1/invoicing",
         "/v1/categories",
+        "/v1/shop/home",
+        "/v1/shop/guarantee-notices",
         product,
     ]
+
+
+async def _add_tea(paid: PaidShop) -> list[str]:
+    """Add a product with a unit price, a price history and a manufacturer. Return the paths that show them."""
+    variant = {"sku": "tea", "price": 1000, "net_quantity": "250 g"}
+    tea = {"name": "Green tea", "currency": "EUR", "brand": "Hill", "safety_information": "Contains caffeine."}
+    created = await paid.did(paid.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
+    product = f"/v1/catalogue/products/{created['id']}"
+    for prices in ({"price": 1500}, {"price": 800, "former_price": 1500}):
+        await paid.shop.orders.put(product, json={**tea, "variants": [variant | prices]}, headers=paid.staff.once())
+    assert (await paid.get(product, paid.staff))["variants"][0]["prior_price"] == 1000
+    await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 20, "expected": 0}]})
+    maker = {"name": "Hill Tea", "address": "1 Hill Road", "country": "CN", "electronic_address": "hill@example.com"}
+    importer = {"name": "Import", "address": "2 Quay", "country": "DE", "electronic_address": "import@example.com"}
+    manufacturer = "/v1/catalogue/manufacturer?brand=Hill"
+    await _as_staff(paid, "PUT", manufacturer, json={**maker, "responsible_person": importer})
+    return [product, "/v1/products/tea", manufacturer]
 
 
 async def _sell(paid: PaidShop) -> dict[str, int]:
@@ -170,7 +227,8 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     await paid.paid(by_credit, "", provider="store_credit")
     await paid.becomes(by_credit, payment_status="paid")
 
-    transfer = await paid.placed({"cup": 1})
+    cup = [{"sku": "cup", "quantity": 1}]
+    transfer = await paid.did(paid.buyer, "/v1/orders", {"lines": cup, "ship_to": ADDRESS, "coupon": "TEN"})
     await paid.paid(transfer, "", provider="bank_transfer")
     await paid.payment_becomes(transfer, "requires_action")
 
@@ -188,6 +246,90 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     return {name: order["id"] for name, order in {**orders, "guest": of_guest["order"]}.items()}
 
 
+async def _sell_tea(paid: PaidShop) -> dict[str, int]:
+    """Add a pickup, an express order that staff have released, and a transfer without a reservation. Then count
+    less tea than the orders hold. Return their ids."""
+    orders = {"unreserved": await paid.placed({"tea": 12})}
+    await paid.paid(orders["unreserved"], "", provider="bank_transfer")
+    await paid.payment_becomes(orders["unreserved"], "requires_action")
+    await paid.becomes(orders["unreserved"], is_unreserved=True)
+    lines = [{"sku": "tea", "quantity": 2}]
+    for option in (await paid.did(paid.buyer, "/v1/quote", {"lines": lines, "country": "DE"}))["shipping_options"]:
+        if name := "pickup" if option["method"].get("is_pickup") else option["method"].get("name", "").lower():
+            body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
+            orders[name] = await paid.did(paid.buyer, "/v1/orders", body)
+            await paid.paid(orders[name])
+            await paid.becomes(orders[name], payment_status="paid")
+    for action in ("hold", "release"):
+        await paid.did(paid.staff, f"/v1/orders/{orders['express']['id']}/{action}")
+    counted = await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 3}]})
+    assert counted["counts"][0]["on_hand"] == -1
+    return {name: order["id"] for name, order in orders.items()}
+
+
+async def _grant(paid: PaidShop) -> dict[str, int]:
+    """Add an order whose failed refunds staff have resolved in three ways, and one whose grant is set off against a
+    refund in the provider's dashboard. Return their ids."""
+    order = await paid.placed({"pot": 1})
+    path = f"/v1/orders/{order['id']}"
+    await paid.paid(order, "tok_refund_fails")
+    await paid.becomes(order, payment_status="paid")
+    endings = (
+        ("pay", {"via": "outside", "note": "in cash"}),
+        ("pay", {"via": "store_credit"}),
+        ("withdraw", {"note": "granted by mistake"}),
+    )
+    for number, (action, body) in enumerate(endings, 1):
+        await paid.did(paid.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True})
+        await _until(paid, f"{path}/grants/{number}", "state", "open")
+        await paid.did(paid.staff, f"{path}/grants/{number}/{action}", body)
+    await paid.becomes(order, refunded=300)
+
+    set_off = await paid.placed({"pot": 2})
+    await paid.paid(set_off)
+    await paid.becomes(set_off, payment_status="paid")
+    await _at_provider(paid, set_off, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
+    await paid.becomes(set_off, refunded=1000)
+    cancellation = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
+    await paid.did(paid.staff, f"/v1/orders/{set_off['id']}/cancel-lines", cancellation)
+    await paid.becomes(set_off, refunded=4000)
+    return {"grants": order["id"], "set off": set_off["id"]}
+
+
+async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
+    """Add withdrawals in each state and from each source, and one that matches no order. Return the id of the paid
+    order that has most of them."""
+    part = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
+    assert (await paid.did(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", part))["state"] == "open"
+    body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
+    order = await paid.did(paid.buyer, "/v1/orders", body)
+    path = f"/v1/orders/{order['id']}"
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 2}]})
+    await paid.did(paid.buyer, f"{path}/withdrawals", {"name": "Ada", "lines": [{"sku": "cup", "quantity": 2}]})
+    await paid.becomes(order, refunded=1250)
+
+    async def are_matched() -> bool:
+        return len((await paid.shop.store.range(prefix=DECLARATIONS)).records) == 1
+
+    for number, email in (("unknown", "eve@example.net"), (order["number"], "eve@example.net")):
+        await _declare(paid, str(number), email)
+    await until(are_matched, PATIENCE_S, "a matched withdrawal")
+    await paid.did(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
+    await _declare(paid, str(order["number"]), paid.buyer.email)
+    await until(are_matched, PATIENCE_S, "a matched withdrawal")
+    # Its lease of 90 days could expire as soon as a test opens the archive, so the record is kept without one.
+    (unmatched,) = (await paid.shop.store.range(prefix=DECLARATIONS)).records
+    await paid.shop.store.put(unmatched.key, unmatched.value)
+    return int(order["id"])
+
+
+async def _declare(paid: PaidShop, number: str, email: str) -> None:
+    body = {"order": number, "name": "Ada", "email": email, "items": "the blue cup"}
+    assert (await paid.say(paid.buyer, "/v1/withdrawals", body)).status == 202
+
+
 async def _dispute(paid: PaidShop) -> int:
     """Add an order with an open grant, a return for nothing, and an open dispute. Return its id."""
     order = await paid.placed({"pot": 2})
@@ -203,10 +345,7 @@ async def _dispute(paid: PaidShop) -> int:
     await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
     await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
     await paid.did(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
-    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
-    url = paid.psp.make_url(f"/control/charges/{charge}/chargeback")
-    async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
-        assert response.ok, await response.text()
+    await _at_provider(paid, order, "/control/charges/{}/chargeback", {})
     await _until(paid, f"{path}/overview", "disputes", {"open": order["total"]})
     return int(order["id"])
 
@@ -248,6 +387,14 @@ async def _until(paid: PaidShop, path: str, field: str, value: object) -> None:
 async def _as_staff(paid: PaidShop, method: str, path: str, **body: Any) -> None:
     response = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
     assert response.ok, await response.text()
+
+
+async def _at_provider(paid: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
+    """Send a POST to the provider. The order's charge replaces `{}` in the path."""
+    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": secrets.token_hex(8)}
+    async with paid.session.post(paid.psp.make_url(path.format(charge)), json=body, headers=headers) as response:
+        assert response.ok, await response.text()
 
 
 async def _at_users(paid: PaidShop, who: Person, method: str, path: str, body: object = None) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterator
+from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -35,6 +36,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import compare_erased, problem
 from tests.support.stores import embedded_store
 
+_ARCHIVES = sorted(RELEASES.glob("*.zip"))
+_BEFORE_3 = ("1.0.0", "2.0.0")
 # Granted, paid out, pending and owed. The disputed order has two failed refunds of one goodwill, and a return for 0.
 _OWED = {
     "returned": [2500, 2500, 0, 0],
@@ -42,6 +45,10 @@ _OWED = {
     "credited": [3000, 3000, 0, 0],
     "refund failed": [100, 0, 0, 100],
     "disputed": [100, 0, 0, 100],
+    "grants": [300, 300, 0, 0],
+    "set off": [4000, 4000, 0, 0],
+    "withdrawn": [1250, 1250, 0, 0],
+    "express": [1290, 0, 1290, 0],
 }
 
 
@@ -60,7 +67,7 @@ def test_this_version_has_its_archive_and_is_named_everywhere() -> None:
 
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*.zip")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("archive", _ARCHIVES, ids=lambda path: path.stem)
 async def test_the_shop_of_a_release_goes_on(
     archive: Path, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,13 +83,15 @@ async def test_the_shop_of_a_release_goes_on(
         assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
         with OwnGateway(store, Random(1)).connected() as redis:
             assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
+        devices = {kvstore.key_parts(one.key): one.value.decode() async for one in store.scan(prefix=("devices",))}
+        assert devices == {("devices", one): name for one, name in facts.devices.items()}
         stock = facts.stock or await _stock_of_first_release(store)
         await MIGRATIONS.run(store)
         assert (await audit(store)).violations == []
         assert await _with_unknown_fields(store) == {}
         await compare_erased(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
-            await _has_all_data(paid, facts)
+            await _has_all_data(paid, facts, has_old_names=archive.stem in _BEFORE_3)
             await _has_stock(paid, stock)
             if facts.api_key:
                 listed = await paid.shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {facts.api_key}"})
@@ -99,6 +108,16 @@ async def test_the_shop_of_a_release_goes_on(
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []
+
+
+@pytest.mark.parametrize("archive", [one for one in _ARCHIVES if one.stem not in _BEFORE_3], ids=lambda path: path.stem)
+async def test_the_signed_backups_of_a_release_are_restored(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    arguments = [tmp_path / "backups", "--identity", tmp_path / "age.key", "--data-dir", tmp_path / "restored"]
+    result = await asyncio.to_thread(CliRunner().invoke, restore, [*map(str, arguments)])
+    assert result.exit_code == 0, result.output
+    async with embedded_store(tmp_path / "restored") as store:
+        assert [one.value async for one in store.scan(prefix=b"signed")] == [b"in a change"]
 
 
 async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, int]]:
@@ -126,6 +145,9 @@ async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, 
     await _has_stock(paid, stock)
     paid.start_patient_worker()
     await paid.becomes(expired, state="expired")
+    if "unreserved" in facts.orders:  # since 3.0.0, which also left a refund for the worker to send
+        await paid.becomes({"id": facts.orders["unreserved"]}, state="expired")
+        await paid.becomes({"id": facts.orders["express"]}, refunded=1290)
     buyer, paid.buyer = paid.buyer, paid.staff  # who may read the order of a guest
     await paid.becomes(cancelled, state="cancelled")
     paid.buyer = buyer
@@ -160,11 +182,14 @@ def _below(base: type[msgspec.Struct]) -> Iterator[type[msgspec.Struct]]:
         yield from _below(one)
 
 
-async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
+async def _has_all_data(paid: PaidShop, facts: Facts, *, has_old_names: bool) -> None:
     shop = paid.shop
     paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
     for path, then in facts.answers.items():
-        assert _as_then(await _in_old_names(paid, path), then) == then, path
+        now = await (_in_old_names(paid, path) if has_old_names else paid.get(path, paid.staff))
+        assert _as_then(now, then) == then, path
+    for path, digest in facts.images.items():
+        assert sha256(await (await shop.orders.get(path)).read()).hexdigest() == digest, path
     for name, owed in _OWED.items():
         if name in facts.orders:
             overview = await paid.get(f"/v1/orders/{facts.orders[name]}/overview", paid.staff)
