@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 from uuid import UUID
 
 import pytest
@@ -83,6 +83,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         (Order, ORDER),
         (Renamed, Renamed(city=None)),  # without a DeprecationWarning
         (set[Entity], {Entity(id=1, draft="")}),
+        (Literal["a", 1], 1),  # msgspec 0.21 cannot inspect this type, which we do once Pydantic is imported
         (dict[str, list[Line | None]], {"a": [LINE, None]}),
         (RootModel[Order | Line], RootModel[Order | Line](LINE)),
     ],
