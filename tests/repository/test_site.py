@@ -42,3 +42,4 @@ def test_the_site_has_all_pages_and_needs_no_network(tmp_path: Path) -> None:
         assert "<!-- generated:" not in page.read_text(), f"{page.name} lacks a generated table"
     reference = (tmp_path / "docs" / "site" / "reference.html").read_text()
     assert {name for name in kvstore.__all__ if f'id="kvstore.{name}"' not in reference} == set()
+    assert not re.search(r"\. Internal[.:]", reference), "the reference defines the stable API"
