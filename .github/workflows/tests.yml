@@ -20,7 +20,8 @@ jobs:
     container:
       image: debian:12
       # Tests kill processes, whose orphans must be reaped, and keep their temporary files in /dev/shm.
-      options: --init --shm-size=6g
+      # With --shm-size, Docker would mount it noexec, and the tests would use the disk instead.
+      options: --init --tmpfs /dev/shm:exec,size=6g,mode=1777
     strategy:
       fail-fast: false
       matrix:
