@@ -65,7 +65,9 @@ def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
     language = (slip.language or visit.reader.language).replace("_", "-")
     packed = {line.sku: line.quantity for line in slip.lines}
     reader = Reader(language, "", visit.site.zone, visit.site.overlay)
-    return View("packing_slip.html", slip=slip, order=slip.order, packed=packed).fragment(visit, reader)
+    is_follow_up = sum(line.shipped for line in slip.order.lines) > (sum(packed.values()) if slip.is_shipped else 0)
+    view = View("packing_slip.html", slip=slip, order=slip.order, packed=packed, is_follow_up=is_follow_up)
+    return view.fragment(visit, reader)
 
 
 PAGES: Final = [

@@ -40,6 +40,18 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert "No order has all" in staff.text()
 
 
+async def test_only_the_first_parcel_asks_for_cash_on_delivery(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "only once", "only once"])):
+        order = await paid.placed({"cup": 2})
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+        for units, text in zip([0, *parcels], texts, strict=True):
+            if units:
+                lines = [{"sku": "cup", "quantity": units}]
+                await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
+            assert text in (await staff.open(f"/staff/packing/slips?order={order['id']}")).text(".sheet")
+
+
 async def test_an_admin_checks_the_shop_after_a_restore(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     left, doubtful, waiting = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
