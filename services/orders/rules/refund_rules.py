@@ -74,7 +74,7 @@ def refund(
         raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
     if lines or shipping:
         if amount is not None:
-            raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
+            raise field_problem("/amount", "not_combinable", "Leave it out: the lines and shipping have their amounts")
         purpose = _named(draft, lines, shipping)
         # After goodwill, less may be left than the units cost. An amount that staff have typed is never changed.
         is_typed = shipping or any(line.amount for line in lines)
@@ -108,7 +108,7 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
         if line.sku in named:
             raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
         if bool(one.quantity) == bool(one.amount):
-            raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
+            raise field_problem(at, "not_combinable", "Give either a quantity or an amount")
         if one.quantity and line.missed:
             detail = f"Units of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")

@@ -32,10 +32,10 @@ _NOT_OF_SCHEMAS = frozenset(
 )
 # The same for the cursors that a list has given out, the pictures and categories that exist, and lengths in bytes.
 _NOT_OF_SCHEMAS |= {"invalid_cursor", "not_found", "too_many_bytes"}
-# The same for rows of the price tables and fields of a coupon that contradict each other.
+# The same for rows of the price tables, and fields of a coupon or a manufacturer, that contradict each other.
 _NOT_OF_SCHEMAS |= {
     "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",
-    "ends_too_early", "invalid_moment",
+    "ends_too_early", "invalid_moment", "days_reversed", "pickup_abroad", "needs_responsible_person",
 }  # fmt: skip
 # Only staff have to send If-Match here. The document says so in words, because no schema knows who asks.
 _NEEDS_MATCH_FROM_STAFF = "POST /v1/orders/{id}/cancel"
