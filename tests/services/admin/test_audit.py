@@ -19,8 +19,11 @@ from services.orders.providers.provider import Charge, ChargeEntry
 from services.shared.auth.tokens import Role
 from services.users import orders_service
 from tests.services.users.test_erasure import erase
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
 from tests.support.shop.damages import DAMAGES, Damage, Damaged
+from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop
 
 
@@ -55,6 +58,24 @@ async def test_the_auditor_names_each_damage(damaged: Damaged, code: str, make: 
     report = await damaged.audit()
     assert (code, key) in {(one.code, one.key) for one in report.violations}, told(report)
     assert not report.is_clean
+
+
+async def test_a_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
+    """Counted twice, the refund of one of two cups would seem to forbid shipping the other."""
+    order = await paid.placed({"cup": 2})
+    path = f"/v1/orders/{order['id']}"
+    await paid.paid(order, "tok_refund_fails")
+    await paid.becomes(order, payment_status="paid")
+
+    async def is_open() -> bool:
+        return bool((await paid.get(f"{path}/grants/1", paid.staff))["state"] == "open")
+
+    cancellation = {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
+    for action, body in (("cancel-lines", cancellation), ("grants/1/pay", {"via": "provider"})):
+        await paid.did(paid.staff, f"{path}/{action}", body)
+        await until(is_open, PATIENCE_S, "a failed refund")
+    await paid.did(paid.staff, f"{path}/shipments", {})
+    assert (await audit(store)).violations == []
 
 
 def test_there_is_a_damage_for_each_check() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.money import counts
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, cancelled_worth
-from services.orders.records.orders import Grant
+from services.orders.records.orders import EventRecord, Grant
 
 
 def _valid(case: Case) -> list[Grant]:
@@ -17,6 +17,17 @@ def _valid(case: Case) -> list[Grant]:
 
 def _rest(grant: Grant) -> int:
     return grant.amount - grant.paid_out - grant.set_off
+
+
+def _without_retries(case: Case) -> Iterator[EventRecord]:
+    """Yield the order's events, except the repeated approvals of a grant whose refund has failed."""
+    approved: set[int] = set()
+    for event in case.events:
+        if event.type == "grant.approved":
+            if (number := event.data.get("number", 0)) in approved:
+                continue
+            approved.add(number)
+        yield event
 
 
 @ORDER_CHECKS("grant_balance")
@@ -157,12 +168,11 @@ def grant_goods(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("refunded_shipped")
 def refunded_shipped(case: Case) -> Iterator[Difference]:
     """A line is not shipped after its whole price was refunded."""
-    made = [event for event in case.events if event.type in ("grant.approved", "shipment.shipped")]
     grants = {one.number: one for one in _valid(case) if not one.is_migrated}
     shipments = {one.number: one for one in case.shipments}
     left = {line.sku: line.total for line in case.order.lines}
     refunded: set[str] = set()
-    for event in made:
+    for event in _without_retries(case):
         number = event.data.get("number", 0)
         if event.type == "grant.approved" and number in grants:
             for one in grants[number].lines:
@@ -183,7 +193,7 @@ def refunded_missed(case: Case) -> Iterator[Difference]:
     missed: Counter[str] = Counter()  # `-=` stops at 0
     lost: set[int] = set()
     given = 0
-    for event in case.events:
+    for event in _without_retries(case):
         number = event.data.get("number", 0)
         if event.type in ("order.lines_lost", "order.lines_cancelled"):
             named = Counter({one["sku"]: one["quantity"] for one in event.data.get("lines", ())})
