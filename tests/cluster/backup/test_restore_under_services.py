@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -81,5 +82,5 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
         await shop_for_a_while(shop, seed=3)
         assert shop.fallen() == []
         assert shop.outcries() == []
-        told = [line for line in shop.services["orders 1"].log().splitlines() if "has taken the place" in line]
-        assert len(told) == 1
+        # A request that was in flight may repeat these words in its error.
+        assert len(re.findall(r'"event":"cluster \w+ has taken the place', shop.services["orders 1"].log())) == 1

@@ -34,6 +34,11 @@ async def fill(cluster: Cluster) -> None:
         await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
     await cluster.converged()
 
+    async def is_compacted() -> bool:
+        return not any((node.data_dir / f"wal/{0:020}.wal").exists() for node in cluster.nodes.values())
+
+    await until(is_compacted, PATIENCE_S, "all nodes have flushed, and deleted the start of their log")
+
 
 def state_of(cluster: Cluster, name: str) -> Path:
     directory = cluster.nodes[name].data_dir / "state"
