@@ -238,6 +238,7 @@ REFUSED_CODES = frozenset(
 UNAVAILABLE_CODES = frozenset(
     {
         "unavailable",
+        "snapshot_declined",  # a peer that is being repaired waits for another snapshot, which is no cause for an alarm
         "not_leader",
         "no_leader",
         "overloaded",

@@ -241,7 +241,7 @@ class Replicas:
             # "closed" says nothing about the peer: this node cancelled the snapshot itself.
             if error is not None and error.code != "closed":
                 self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
-                if self._engine.is_leader and self._transport.connected(peer):
+                if error.code != "snapshot_declined" and self._engine.is_leader and self._transport.connected(peer):
                     self._raise_alarm(peer, SNAPSHOT_FAILED, str(error))
         self.connect(peer)
         self._wake()

@@ -8,7 +8,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from kvstore.protocol.errors import KvError
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
+from kvstore.raft.snapshot.repair import Repair
+from kvstore.raft.wire import messages
 from tests.campaigns.simulation.checks.progress import CATCH_UP_S, WRITE_S
 from tests.campaigns.simulation.cluster import world as world_module
 from tests.campaigns.simulation.cluster.machine import Machine
@@ -117,6 +121,39 @@ def test_a_repair_that_no_fault_explains(play: Play) -> None:
     outcome = play(script, 1.0)
     assert outcome.rule == "false alarm"
     assert "a bug has written nonsense" in outcome.violation
+
+
+def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    offers: list[str] = []
+    offered = Repair.snapshot_offered
+    finished = []
+
+    async def script(world: World, leader: Machine, damaged: Machine, other: Machine) -> None:
+        has_offer = asyncio.Event()
+
+        def note_offer(repair: Repair, peer: str, checkpoint: Checkpoint) -> KvError | None:
+            offers.append(peer)
+            has_offer.set()
+            return offered(repair, peer, checkpoint)
+
+        monkeypatch.setattr(Repair, "snapshot_offered", note_offer)
+        damaged.note_damaged_state()
+        damaged.storage.damage = "a bit has flipped"
+        await has_offer.wait()
+        sender, helper = (leader, other) if offers == [leader.name] else (other, leader)
+        sender.kill()
+        assert helper.node is not None
+        assert helper.process is not None
+        request = messages.encode(messages.SnapshotRequest(0, 0))
+        for _ in range(40):  # as a leader does whose log no longer reaches the damaged node
+            helper.process.run(helper.node.raft.received, damaged.name, request)
+            await asyncio.sleep(0.1)
+        assert offers == [sender.name, helper.name], "a declined snapshot is not offered again at once"
+        await world.wait(world.leader, 15.0, "a leader, which needs the repaired node's vote")
+        finished.append(True)
+
+    assert play(script, 22.0).violation == ""
+    assert finished
 
 
 def test_replicas_that_are_said_to_differ(play: Play) -> None:

@@ -147,7 +147,10 @@ class SnapshotReceiver:
         directory: StateDirectory,
         handler: SnapshotHandler,
         log: Log,
+        kept_s: float = KEPT_S,
     ) -> None:
+        """`kept_s` is how long an incomplete snapshot waits for its sender to reconnect."""
+        self._kept_s = kept_s
         self._env = env
         self._inspect = inspect
         self._directory = directory
@@ -257,7 +260,7 @@ class SnapshotReceiver:
             return
         partial.inbound = None
         if partial.state is _State.RECEIVING and not self._is_stopped:
-            partial.countdown.start(KEPT_S, self._given_up, partial)
+            partial.countdown.start(self._kept_s, self._given_up, partial)
 
     def _given_up(self, partial: _Partial) -> None:
         self._discard(partial, Unavailable("the sender did not come back", code="timeout"))
@@ -382,7 +385,7 @@ class SnapshotReceiver:
             partial.state = _State.RECEIVING
             inbound = partial.inbound
             if inbound is None:  # the stream was lost meanwhile; the sender comes back
-                partial.countdown.start(KEPT_S, self._given_up, partial)
+                partial.countdown.start(self._kept_s, self._given_up, partial)
             else:
                 inbound.has_ended = False
                 inbound.send(Want(tuple(partial.positions)))

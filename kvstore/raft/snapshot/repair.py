@@ -35,6 +35,9 @@ REPAIRS_MAX = 2
 # The time that a peer has to begin a snapshot before the next peer is asked. It doubles, because each request makes a
 # healthy node read all its data. The first value is also how often the peers are reminded of the alarm.
 TURN_MIN_S, TURN_MAX_S = 2.0, 32.0
+# The time that a sender has to reconnect, which allows six attempts. It is short because no other peer may send until
+# then, and a sender that has crashed never resumes.
+RECONNECT_S = 8.0
 
 
 class Repair:
@@ -74,7 +77,7 @@ class Repair:
         self._transport = Transport(env, roster.own, config.listen_address, self, log)
         self._transport.introduce = lambda peer: key.introduce(roster.own, peer)
         self._transport.on_refused = self._on_refused
-        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log)
+        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_S)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
         self._asking = Countdown(env.scheduler.call_later)
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -124,7 +127,7 @@ class Repair:
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
         if self._repaired.done() or has_other_sender or checkpoint.index < self._first_index:
-            return Unavailable("this node cannot use this snapshot for its repair", code="closed")  # raises no alarm
+            return Unavailable("this node cannot use this snapshot for its repair", code="snapshot_declined")
         if peer not in self._roster.voters:
             return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
         self._sender = peer
