@@ -14,7 +14,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
-from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
+from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.guard import DeliverAck, Guard
 from kvstore.raft.log.sync import LogSync
@@ -27,6 +27,7 @@ from kvstore.raft.proposals import Proposals, _refuse
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from kvstore.server.assembly import open_machine
+from kvstore.state import txn
 from kvstore.state.sessions import Sessions
 from tests.campaigns.simulation.checks.checked_cluster import (
     CheckedCluster,
@@ -697,6 +698,18 @@ def test_repeated_acknowledged_and_expired_requests_are_no_violation() -> None:
     requests.apply(session, 0, 0, model.CloseSession())
     assert isinstance(gone := requests.apply(session, 3, 1, put), model.ErrorResult)
     assert gone.code == "session_expired"
+
+
+def test_a_request_that_must_be_retried_may_still_acknowledge(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = Requests()
+    session, put = requests.open(), model.Put(b"key", b"value")
+    requests.apply(session, 1, 1, put)
+    monkeypatch.setattr(txn, "execute", lambda *_args: txn.RETRY_LATER)
+    responses = [requests.apply(session, seq, seq, put) for seq in (2, 1)]
+    assert [one.code for one in responses] == ["overloaded", "stale_sequence"]
+    monkeypatch.setattr(Sessions, "admit", lambda *_args: txn.refused(Refused("", code="stale_sequence")))
+    with breaks("exactly once"):
+        requests.apply(session, 2, 2, put)
 
 
 def test_a_request_executes_twice(monkeypatch: pytest.MonkeyPatch) -> None:

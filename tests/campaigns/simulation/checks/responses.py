@@ -22,7 +22,10 @@ _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 class Responses:
     def __init__(self) -> None:
         self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
+        # An `overloaded` request is refused either before or after its session takes its acknowledgement. The session's
+        # own value therefore lies between these two.
         self._acked_below: dict[int, int] = {}
+        self._sent_acked_below: dict[int, int] = {}
         self._gone: dict[int, int] = {}  # session -> index of the first entry that returned `session_expired`
 
     def applied(self, index: int, payload: bytes, responses: list[bytes]) -> None:
@@ -49,15 +52,16 @@ class Responses:
             message = f"session {session} had expired at entry {self._gone[session]}, and is alive again at {index}"
             raise Broken("exactly once", message, self._gone[session], index)
         acked = self._acked_below.get(session, 1)
+        sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
         if refusal == "overloaded":
-            return  # the request was refused before the session was looked at
+            return
         if item.acked_below > acked:
             self._acked_below[session] = acked = item.acked_below
         if type(item.request) in _SESSION_REQUESTS or seq < 1:
             return
         known = self._executed.get((session, seq))
         if refusal == "stale_sequence":
-            if seq >= acked:
+            if seq >= sent:
                 raise Broken(
                     "exactly once", f"entry {index} refuses request {seq} of session {session} as stale", index
                 )
