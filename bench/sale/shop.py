@@ -13,7 +13,7 @@ import secrets
 import smtplib
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from urllib.parse import quote
 
 import msgspec
@@ -241,7 +241,8 @@ class OurShop:
                 # The auditor wants to see a record of the user service. Its master key is never needed again.
                 os.environ.setdefault(MASTER_KEY[Service.USERS], secrets.token_urlsafe(24))
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))
-                await store.access_add(ADMIN, admin=True, secret=secret)
+                with suppress(kvstore.OutcomeUnknown):  # the key locks this client out; the next step fails without it
+                    await store.access_add(ADMIN, admin=True, secret=secret)
             await give_access(self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access")
         async with kvstore.connect(self._url(ADMIN)) as store:
             await store.put(COPY_KEY, encode(self._setup.ring.public()))

@@ -1128,6 +1128,9 @@ class Client:
 
         The name `anybody` applies to clients that present no key, and has no secret.
 
+        Pass your own `secret` for the first key. It locks this client out, so a lost response raises `OutcomeUnknown`,
+        and only connecting with that secret shows whether the key exists.
+
         Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
         """
         secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
