@@ -25,7 +25,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 PERIOD_S: Final = 100
-# The Caddyfile has the same pattern. These addresses contain the hash of their content, so they are the same for all.
+# The Caddyfile matches the same paths. They contain the hash of their content, so they are the same for all visitors.
 _PATHS: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
 
 log = structlog.get_logger("services.pages")
