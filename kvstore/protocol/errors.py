@@ -225,6 +225,7 @@ REFUSED_CODES = frozenset(
         "not_learner",
         "not_voter",  # a learner cannot become leader
         "not_caught_up",
+        "snapshot_declined",  # a peer that is being repaired waits for another snapshot, which is no cause for an alarm
         "cannot_remove_leader",
         "backup_damaged",  # cut, changed, or not a backup
         "backup_unauthenticated",  # not signed with the given key: forged, of 2.0.0 or earlier, or made without keys
@@ -238,7 +239,6 @@ REFUSED_CODES = frozenset(
 UNAVAILABLE_CODES = frozenset(
     {
         "unavailable",
-        "snapshot_declined",  # a peer that is being repaired waits for another snapshot, which is no cause for an alarm
         "not_leader",
         "no_leader",
         "overloaded",

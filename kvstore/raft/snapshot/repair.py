@@ -127,7 +127,7 @@ class Repair:
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
         if self._repaired.done() or has_other_sender or checkpoint.index < self._first_index:
-            return Unavailable("this node cannot use this snapshot for its repair", code="snapshot_declined")
+            return Refused("this node cannot use this snapshot for its repair", code="snapshot_declined")
         if peer not in self._roster.voters:
             return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
         self._sender = peer
