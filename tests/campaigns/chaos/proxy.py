@@ -7,7 +7,7 @@ whichever of them opened the connection:
 
 | mode | bytes on their way | a new connection meanwhile | when the rule is removed |
 |---|---|---|---|
-| `PASS` | they arrive; later with `delay_s` ± `jitter_s`, slower with `bytes_per_s` | is made | |
+| `PASS` | they arrive; later with `delay_s` ± `jitter_s`, slower with `bytes_per_s` | is made | they arrive |
 | `HOLD` | they wait, as when TCP sends them again and again | gets no response, and is not refused | they arrive |
 | `DROP` | they vanish, and the connection stays | gets no response, and is not refused | the connection is reset |
 | `REJECT` | the connection is reset | is closed at once | |
@@ -272,6 +272,8 @@ class _Wire:
         elif before.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_deaf or end.has_dropped):
             self.abort()  # data is missing in the stream, or the connection was never made: close it
         else:
+            if before.bytes_per_s and not self.rule(end).bytes_per_s:
+                end.make_due()
             end.release()
 
     def deafen(self) -> None:
@@ -413,6 +415,10 @@ class _End(asyncio.Protocol):
         if mode is Mode.PASS and self.is_gone and not self._waiting:
             self._pass_on_end()
         self._pace()
+
+    def make_due(self) -> None:
+        """Make all waiting data due now. Otherwise a slow link's backlog would delay it for seconds after it heals."""
+        self._waiting, self._last_due = deque((0.0, data) for _, data in self._waiting), 0.0
 
     def drop_waiting(self) -> None:
         if self._timer is not None:

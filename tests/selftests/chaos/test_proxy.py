@@ -293,6 +293,16 @@ async def test_a_slow_link_takes_the_time_that_its_bytes_need() -> None:
         assert time.monotonic() - began >= 0.2
 
 
+async def test_the_backlog_of_a_slow_link_arrives_when_it_heals() -> None:
+    async with world() as it:
+        it.proxy.set_rule(CLIENTS, "n2", Rule(bytes_per_s=1))
+        _, writer = await it.dial(it.client_port)
+        writer.write(bytes(10_000) + b"end")
+        await until(lambda: any(wire.near._waiting for wire in it.proxy._wires), "the data waits in the proxy")
+        it.proxy.heal()
+        await arrived(it.clients, b"end")
+
+
 async def test_deaf_connections_carry_nothing_and_stay_while_new_ones_work() -> None:
     async with world() as it:
         reader, writer = await it.dial_as("n1")
