@@ -298,7 +298,7 @@ async def test_the_backlog_of_a_slow_link_arrives_when_it_heals() -> None:
         it.proxy.set_rule(CLIENTS, "n2", Rule(bytes_per_s=1))
         _, writer = await it.dial(it.client_port)
         writer.write(bytes(10_000) + b"end")
-        await until(lambda: any(wire.near._waiting for wire in it.proxy._wires), "the data waits in the proxy")
+        await stays(lambda: it.clients.got, "the link is not slow")
         it.proxy.heal()
         await arrived(it.clients, b"end")
 
