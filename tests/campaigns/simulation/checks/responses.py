@@ -48,13 +48,13 @@ class Responses:
         if refusal == "session_expired":
             self._gone.setdefault(session, index)
             return
+        sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
+        if refusal == "overloaded":
+            return
         if session in self._gone:
             message = f"session {session} had expired at entry {self._gone[session]}, and is alive again at {index}"
             raise Broken("exactly once", message, self._gone[session], index)
         acked = self._acked_below.get(session, 1)
-        sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
-        if refusal == "overloaded":
-            return
         if item.acked_below > acked:
             self._acked_below[session] = acked = item.acked_below
         if type(item.request) in _SESSION_REQUESTS or seq < 1:
@@ -65,6 +65,7 @@ class Responses:
                 raise Broken(
                     "exactly once", f"entry {index} refuses request {seq} of session {session} as stale", index
                 )
+            self._acked_below[session] = max(acked, seq + 1)
         elif seq < acked:
             message = (
                 f"entry {index} executes request {seq} of session {session} again, though all "
