@@ -97,6 +97,8 @@ class Replicas:
         self.connect(peer)
 
     def down(self, peer: str) -> None:
+        if peer not in self._alarms:  # it has declined a snapshot at most, and reconnects when its repair is complete
+            self._retry_at.pop(peer, None)
         self._no_room.discard(peer)
         self._engine.set_connected(peer, False)
 

@@ -231,7 +231,7 @@ class Snapshots:
         if self._is_stopped:
             return
         if error is not None:
-            self._failed_count += error.code != "closed"
+            self._failed_count += error.code not in ("closed", "snapshot_declined")
             recipient.done(error, None)
         else:
             assert recipient.copy.offer is not None

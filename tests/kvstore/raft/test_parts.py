@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvstore.protocol.errors import KvError, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
 from kvstore.raft.model.config import RaftConfig
@@ -262,6 +262,18 @@ def test_a_refused_snapshot_is_begun_again_after_a_pause() -> None:
     assert len(world.said) >= RETRY_S / 0.1 - 5  # signs of life
     assert set(world.said) == {("b", ReadProbe(1, 0))}
     world.time.advance(0.2)
+    world.ask()
+    assert world.snapshots.begun == ["b", "b"]
+
+
+def test_a_declined_snapshot_raises_no_alarm_and_its_pause_ends_with_the_repair() -> None:
+    world = World()
+    world.ask()
+    world.snapshots.finish(Refused("another voter is sending one", code="snapshot_declined"), None)
+    world.ask()
+    assert (world.snapshots.begun, world.replicas.alarms) == (["b"], ())
+    world.replicas.down("b")
+    world.replicas.up("b")
     world.ask()
     assert world.snapshots.begun == ["b", "b"]
 
