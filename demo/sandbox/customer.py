@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from html import escape
 from typing import Final
+from urllib.parse import parse_qsl
 
 from aiohttp import web
 
@@ -47,7 +48,7 @@ class Customer:
 
     async def decide_action(self, request: web.Request) -> web.Response:
         """Approve or refuse a payment. Only the first decision counts; a second click shows its result."""
-        decision = (await request.post()).get("decision")
+        decision = dict(parse_qsl((await request.read()).decode(errors="replace"))).get("decision")
         if decision not in ("approve", "refuse"):
             raise Refusal(422, "invalid_body", "decision must be approve or refuse")
         charge = self._acquirer.decide_action(request.match_info["action"], decision == "approve")

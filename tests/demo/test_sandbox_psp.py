@@ -176,8 +176,10 @@ async def test_the_address_to_which_the_customer_returns(tmp_path: Path) -> None
         url = response["charge"]["action_url"]
         async with psp.session.get(url) as page:
             assert "&lt;b&gt;" in await page.text()
-        async with psp.session.post(url, data={"decision": "maybe"}) as wrong:
-            assert wrong.status == 422
+        form = "application/x-www-form-urlencoded"
+        for data, kind in ((b"decision=maybe", form), (b"\xff", form), (b"a", f"{form}; charset=none")):
+            async with psp.session.post(url, data=data, headers={"Content-Type": kind}) as wrong:
+                assert wrong.status == 422
         async with psp.session.post(url, data={"decision": "approve"}, allow_redirects=False) as sent:
             assert (sent.status, sent.headers["Location"]) == (303, "https://shop.test/back?o=1")
         async with psp.session.get(f"{psp.url}/actions/guess") as guess:
