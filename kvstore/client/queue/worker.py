@@ -176,14 +176,16 @@ class Worker:
         task = asyncio.current_task()
         assert task is not None
         while not task.cancelling():  # a task group that is ending with an error swallows a cancellation
+            must_pause = False
             try:
                 await self._work_under_a_lease(member)
             except* _LeaseLost:
                 self.on_lease_lost()
-                if member.unable_since_ms is not None:
-                    await asyncio.sleep(PAUSE_S)
+                must_pause = member.unable_since_ms is not None
             except* KvError as group:
                 self.log(logging.WARNING, "worker waits for the store", errors=list(map(str, group.exceptions)))
+                must_pause = True
+            if must_pause:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
                 await asyncio.sleep(PAUSE_S)
         raise asyncio.CancelledError
 

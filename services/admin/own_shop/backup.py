@@ -77,11 +77,13 @@ class Backup:
         assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
             while True:
-                retry_at_s = time.monotonic() + _RETRY_S
+                retry_at_s, has_failed = time.monotonic() + _RETRY_S, False
                 try:
                     await self._follow(store, self.generation(await _cluster_id(store)))
                 except* (OSError, kvstore.KvError) as errors:
                     log.error("the backup has failed, and begins again", error=str(errors.exceptions[0]))
+                    has_failed = True
+                if has_failed:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
                     await _report(store, StoredBackup(has_failed=True))
                 if task.cancelling():  # a task group drops a cancellation that comes together with a failure
                     raise asyncio.CancelledError

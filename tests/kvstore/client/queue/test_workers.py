@@ -8,6 +8,7 @@ import random
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -191,6 +192,18 @@ async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(
         with pytest.raises(unstable.JobLost):
             await counted(runs[0])
         await counted(runs[1])
+
+
+async def test_a_worker_that_waits_for_the_store_can_be_cancelled(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failure = ExceptionGroup("as from the worker's task group", [kvstore.Unavailable("no leader")])
+    monkeypatch.setattr(store, "lease", lease := Mock(side_effect=failure))
+    task = asyncio.create_task(Worker(store, QUEUE, {"kind": counted}).run())
+    await becomes(lambda: lease.called, "the worker pauses")
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
 
 async def test_a_handler_that_fails_while_it_is_cancelled_does_not_keep_its_worker_from_joining_again(
