@@ -7,6 +7,8 @@ import re
 from typing import Any
 
 import schemathesis
+from schemathesis.core.failures import AcceptedNegativeData, Failure
+from yarl import URL
 
 from services.shared.api.etags import IF_MATCH_PATTERN
 
@@ -75,6 +77,19 @@ def problems_tell_what_they_are(
     for error in problem["errors"]:
         assert error["pointer"] == "" or error["pointer"].startswith("/"), error
     return None
+
+
+@schemathesis.hook
+def filter_failure(
+    context: schemathesis.HookContext, failure: Failure, case: schemathesis.Case[Any], response: schemathesis.Response
+) -> bool:
+    """Drop a complaint that an invalid optional parameter was accepted if it was never sent. A value such as an empty
+    list disappears when it is encoded in a URL."""
+    named = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
+    if not isinstance(failure, AcceptedNegativeData) or named is None:
+        return True
+    is_required = any(one.name == named[1] and one.is_required for one in case.operation.query)
+    return is_required or named[1] in URL(str(response.request.url)).query
 
 
 def _has_whole_floats(value: Any) -> bool:
