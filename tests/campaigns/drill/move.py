@@ -200,7 +200,7 @@ class Move:
     async def _check_books(self) -> None:
         await self._in_office("python -m services audit")
         await self._servers[-1].run("systemctl stop kvstore-backup")
-        backups = self._servers[-1].path / "var/lib/kvstore-backup/store"
+        backups = f"$SERVERS/{self._servers[-1].name}/var/lib/kvstore-backup/store"
         await self._in_office(f"kvstore backup --check {backups} --identity age.key")
         self._say("the auditor finds nothing in the moved shop, and its new backup is whole")
 
