@@ -32,9 +32,11 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
         wanted[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
         wanted[order.number, OrderEmail.SHIPPED] = order.shipments
         wanted[order.number, OrderEmail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
-        # If staff have sent the money since, this email may be left out.
+        # If staff have since retried, paid or withdrawn the grant, a delayed email is outdated and is not sent.
+        latest = {one.grant: one for _, one in sorted(found.refunds.items())}
+        unanswered = [one for one in refunds if one is latest[one.grant] and not found.grants[one.grant].note]
         wanted[order.number, OrderEmail.REFUND_FAILED] = sum(
-            bool(one.provider_id) and one.state is RefundState.FAILED for one in refunds
+            bool(one.provider_id) and one.state is RefundState.FAILED for one in unanswered
         )
     got = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
     lost = [
