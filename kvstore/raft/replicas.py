@@ -97,7 +97,7 @@ class Replicas:
         self.connect(peer)
 
     def down(self, peer: str) -> None:
-        if peer not in self._alarms:  # it has declined a snapshot at most, and reconnects when its repair is complete
+        if peer not in self._alarms:  # a peer reconnects after its repair, and must not wait for a retry then
             self._retry_at.pop(peer, None)
         self._no_room.discard(peer)
         self._engine.set_connected(peer, False)
