@@ -141,6 +141,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
         ("shipping", 490),
     ]
     assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
+    await paid.becomes(order, refunded=1190)  # The credit note is issued for the grant, so it can precede the payout.
     rows, (charge,) = await exported(paid), await paid.charges()
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
         ("invoice", "", "4.58"),
