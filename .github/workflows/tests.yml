@@ -1,5 +1,6 @@
 # Runs `make test` on each push, and the randomised campaigns every night. Each campaign picks a new seed and prints it.
 # This workflow passes actionlint, but it has not yet run on GitHub.
+# Its container cannot create namespaces, so it skips the tests that need them, such as the commands of docs/design.md.
 name: Tests
 
 on:
@@ -34,6 +35,8 @@ jobs:
         run: |
           apt-get update -q
           apt-get install -q -y --no-install-recommends ca-certificates curl git make openssl procps python3-venv
+          # Tests that need these programs are skipped without them.
+          apt-get install -q -y --no-install-recommends age caddy jq nginx-light prometheus redis-server
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:

@@ -162,7 +162,7 @@ def _write(directory: Path, name: str, issued: Issued) -> None:
         new.unlink(missing_ok=True)
         with open(new, "xb", opener=private) as file:
             file.write(data)
-            os.fchmod(file.fileno(), mode)
+            os.chmod(file.fileno() if os.chmod in os.supports_fd else new, mode)  # Windows needs the path
             file.flush()
             disk.sync(file.fileno())
         new.replace(path)

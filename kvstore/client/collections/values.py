@@ -184,11 +184,19 @@ def _lost(stored: object, again: object) -> str:
                 return f".{name}"
             if path := _lost(part, again.get(name)):
                 return f".{name}{path}"
-    elif isinstance(stored, list) and isinstance(again, list):
-        for at, (part, part_again) in enumerate(zip(stored, again, strict=False)):
-            if path := _lost(part, part_again):
-                return f"[{at}]{path}"
+    elif isinstance(stored, list) and isinstance(again, list) and again:
+        # A set merges elements that differ only in an unknown field, and its order varies between processes.
+        for at, part in enumerate(stored):
+            if path := _lost(part, again[min(at, len(again) - 1)]):
+                return "" if _sorted(stored) == _sorted(again) else f"[{at}]{path}"
     return ""
+
+
+def _sorted(plain: object) -> object:
+    """Return decoded JSON with all its arrays and objects in a canonical order."""
+    if isinstance(plain, dict):
+        return {name: _sorted(plain[name]) for name in sorted(plain)}
+    return sorted(map(_sorted, plain), key=repr) if isinstance(plain, list) else plain
 
 
 def _is_not_finite(value: object) -> bool:

@@ -279,3 +279,18 @@ def test_get_returns_the_default_only_for_a_missing_record(tmp_path: Path) -> No
             assert [txn.get(notes.key(number), "none").text for number in (1, 2)] == ["null", "none"]
             notes.within(txn).delete(1)
             assert (notes.within(txn).get(1, "none"), txn.get(notes.key(1), "none").text) == ("none", "none")
+
+
+class Label(msgspec.Struct, frozen=True, omit_defaults=True):
+    colour: str = ""
+    size: str = ""
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_the_check_for_unknown_fields_does_not_depend_on_the_order_of_a_set(step: int) -> None:
+    def check(*labels: dict[str, str]) -> None:
+        Values(set[Label]).check_all_fields_known(Record(b"k", msgspec.json.encode(labels[::step]), 1, 1, 1))
+
+    check({"colour": "red"}, {"size": "XL"})
+    with pytest.raises(RecordMismatch, match="shade"):
+        check({"colour": "red"}, {"colour": "red", "shade": "dark"})
