@@ -67,11 +67,9 @@ CACHE_GENERATION_BYTES = 32 * 1024 * 1024
 _CACHE_ENTRY_BYTES = 160
 # To free this many cached records takes about 1 ms. A whole generation would stop all nodes for 15 ms, at one entry.
 _FREED_AT_ONCE = 4096
-# Keys that are read from the storage together. RocksDB works on 32 at a time. All their records are in memory at once:
-# at most about 50 MiB.
-_PREFETCHED_TOGETHER = 32
-# Prefetching stops after this size, because the records stay in the cache. The last 32 keys may go beyond it.
-_PREFETCHED_BYTES_MAX = CACHE_GENERATION_BYTES
+# Prefetching cannot pause, and each MiB takes 2 to 3 ms. So it reads this many keys at a time, whose records may have
+# 1 MiB each, and stops once it has exceeded this size. Only small records gain from it anyway.
+_PREFETCHED_TOGETHER, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
 # Decoded batches of history that stay in memory. A read at an old revision often needs the same batch again.
 _BATCHES_CACHED = 4
 

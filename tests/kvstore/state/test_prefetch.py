@@ -162,3 +162,14 @@ def test_a_prefetched_record_of_a_newer_format_fails_only_its_reader() -> None:
     with pytest.raises(StartupError) as caught:
         setup.machine.read(Range(b"b"))
     assert caught.value.code == "data_format_newer"
+
+
+def test_little_is_prefetched_of_the_largest_records() -> None:
+    """Prefetching cannot pause, so its size decides how long it blocks the event loop."""
+    setup, keys = Setup(), [b"%d" % number for number in range(40)]
+    batch, record = setup.counted.batch(), layout.pack_header(layout.FORMAT, 1, 1, 1, 0) + bytes(model.VALUE_BYTES_MAX)
+    for key in keys:
+        batch.put(layout.CURRENT + key, record)
+    setup.counted.write(batch)
+    setup.machine.prefetch(map(Range, keys))
+    assert 0 < sum(map(len, setup.counted.together)) * model.VALUE_BYTES_MAX <= 16 * 2**20
