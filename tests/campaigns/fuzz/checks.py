@@ -6,6 +6,7 @@ import json
 import re
 from typing import Any
 
+import jsonschema_rs
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData, Failure
 from yarl import URL
@@ -83,13 +84,18 @@ def problems_tell_what_they_are(
 def filter_failure(
     context: schemathesis.HookContext, failure: Failure, case: schemathesis.Case[Any], response: schemathesis.Response
 ) -> bool:
-    """Drop a complaint that an invalid optional parameter was accepted if it was never sent. A value such as an empty
-    list disappears when it is encoded in a URL."""
+    """Drop a complaint that an invalid query parameter was accepted if it was valid as sent. In a URL, an empty list
+    disappears, and a number becomes a string."""
     named = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
     if not isinstance(failure, AcceptedNegativeData) or named is None:
         return True
-    is_required = any(one.name == named[1] and one.is_required for one in case.operation.query)
-    return is_required or named[1] in URL(str(response.request.url)).query
+    parameter: Any = next((one for one in case.operation.query if one.name == named[1]), None)
+    sent = URL(str(response.request.url)).query.getall(named[1], [])
+    if not sent:
+        return parameter is not None and bool(parameter.is_required)
+    if parameter is None or len(sent) > 1:
+        return True
+    return not jsonschema_rs.is_valid(parameter.validation_schema, sent[0], validate_formats=True)
 
 
 def _has_whole_floats(value: Any) -> bool:

@@ -1,0 +1,30 @@
+"""The fuzzer's filter drops only complaints about parameters that were valid as sent."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import schemathesis
+from schemathesis.core.failures import AcceptedNegativeData
+
+from tests.campaigns.fuzz.checks import filter_failure
+
+PARAMETER = {"name": "q", "in": "query", "schema": {"anyOf": [{"$ref": "#/components/schemas/Q"}, {"type": "null"}]}}
+DOCUMENT = {
+    "openapi": "3.1.0",
+    "paths": {"/": {"get": {"parameters": [PARAMETER], "responses": {}}}},
+    "components": {"schemas": {"Q": {"type": "string", "minLength": 1, "maxLength": 4}}},
+}
+
+
+@pytest.mark.parametrize(
+    ("query", "is_kept"), [("", False), ("q=-1.3", False), ("q=", True), ("q=12345", True), ("q=a&q=b", True)]
+)
+def test_a_parameter_is_judged_as_it_was_sent(query: str, is_kept: bool) -> None:
+    case = schemathesis.openapi.from_dict(DOCUMENT)["/"]["GET"].Case()
+    message = "Invalid component: parameter `q` in query - violates `anyOf`"
+    failure = AcceptedNegativeData(operation="GET /", message=message, status_code=200, expected_statuses=["400"])
+    response: Any = SimpleNamespace(request=SimpleNamespace(url=f"http://shop/?{query}"))
+    assert filter_failure(schemathesis.HookContext(), failure, case, response) is is_kept
