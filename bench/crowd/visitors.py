@@ -19,6 +19,7 @@ from bench.common.results import BenchError
 from bench.sale.connections import Connection, client_address
 from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, email_of, search_words
+from services.pages.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
 _HAMMER_S = 0.2
@@ -30,7 +31,8 @@ _SORTS = ("", "name", "price", "newest")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _WAITING = re.compile(rb"\r\nshop-queue: *waiting", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
-_NO_STOCK = re.compile(rb'class="badge">Sold out<|There are not enough units in stock')
+_NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
+_NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
 # Only these tags decide what a form sends. Parsing the others would be most of the generator's work.
 _CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Each visitor is a new client for the shop's limits, also in a later scenario.

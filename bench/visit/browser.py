@@ -100,7 +100,7 @@ class Browser:
             raise self._failure(f"{'lacks' if is_shown else 'has'} {text.decode()!r}")
 
     def _failure(self, what: str) -> BenchError:
-        text = re.sub(rb"(<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")
+        text = re.sub(rb"(?s)(<script\b.*?</script>|<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")
         return BenchError(f"{self.path} {what}. It says: {text[:600]}")
 
     def _resolved(self, base: str, link: str) -> str:
