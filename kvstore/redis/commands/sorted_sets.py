@@ -587,7 +587,7 @@ def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
     if size > len(args) - 1:
         raise syntax_error()
     keys = [db.find(key) for key in args[1 : size + 1]]
-    if any(key is not None and key.kind not in (Kind.SET, Kind.SORTED_SET) for key in keys):
+    if any(key is not None and key.kind not in (Kind.SET, Kind.SORTED_SET) for key in paced(keys, 1)):
         raise wrong_type()
     query = _Query([_Source(key) for key in paced(keys, 2)])
     options = iter(args[size + 1 :])
