@@ -44,6 +44,7 @@ from kvstore.cli.shared.text import (
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.system.installed import not_installed, version
+from kvstore.system.shortage import is_io_error
 
 EPILOG = """`kvstore COMMAND --help` shows examples of a command.
 
@@ -173,7 +174,7 @@ def exit_code(error: KvError) -> int:
     """Return the exit code for an error."""
     if isinstance(error, Refused):
         return REFUSED
-    if isinstance(error, Unavailable):
+    if isinstance(error, Unavailable) or (isinstance(error, StartupError) and is_io_error(error.message)):
         return UNAVAILABLE
     if isinstance(error, OutcomeUnknown):
         return OUTCOME_UNKNOWN

@@ -13,7 +13,8 @@ SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
     DISK_STALLED: "its disk is very slow or hangs; check the disk",
-    STATE_DAMAGED: "it is repairing its damaged state, or has done so; check its disk, then delete state/damaged-*",
+    STATE_DAMAGED: "it has found damaged files, and repairs them if an intact copy exists; check its log and its disk, "
+    'then delete state/damaged-*. See "Damaged data" in docs/operate/operations.md',
     REPLICAS_DIFFER: "the replicas have different records; `kvstore verify` shows which node to replace",
     FOLLOWER_STALLED: "it acknowledges no new entries; check that it runs, can be reached and has a working disk",
     ENTRIES_LOST: "it lost entries that it had acknowledged, and gets them again; check that its disk honours fsync",
@@ -21,3 +22,13 @@ ADVICE = {
     SNAPSHOT_FAILED: "it cannot take a snapshot; usually its disk is full",
 }
 """What each alarm means, and what to do."""
+
+
+def damage_advice(data_dir: str) -> str:
+    """Return the next steps for a node that cannot use its directory, and cannot know the condition of its peers."""
+    return (
+        f"Keep the damaged directory: stop this node, and run `mv {data_dir} {data_dir}.damaged`. If a majority of the "
+        "voters is intact, replace this node (`kvstore leave`, then `kvstore join`). Otherwise run `kvstore recover` "
+        'on an intact node, which may be a learner. Use a backup only if no node is intact. See "Damaged data" in '
+        "docs/operate/operations.md"
+    )

@@ -12,8 +12,8 @@ iteration, `_iterate`, does everything that is due, in this order:
                                         collects a few entries first (`APPLY_TOGETHER_S`)
 
 A node promises nothing that is not on its disk. If its disk fails, the node goes silent: it sends and accepts nothing,
-and serves only local reads. If the disk was only full or hung, the server soon opens log and state again. If the state
-is damaged, the server repairs it first. If the disk is broken, this needs a restart.
+and serves only local reads, until the server reopens the log and the state. Damaged files alone do not stop it
+(`integrity.py`).
 
 The batcher limits proposals to four at a time. The listeners limit reads.
 """
@@ -22,10 +22,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from kvstore.protocol.alarms import DISK_STALLED, REPLICAS_DIFFER
+from kvstore.protocol.alarms import DISK_STALLED, REPLICAS_DIFFER, STATE_DAMAGED
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
@@ -35,6 +36,7 @@ from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlush, remover
 from kvstore.raft.guard import Guard
+from kvstore.raft.integrity import Integrity
 from kvstore.raft.lag import Lag
 from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged, StorageFailure
 from kvstore.raft.log.sync import LogSync
@@ -46,9 +48,11 @@ from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig, RaftStatus
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
+from kvstore.raft.preflight import checked
 from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
+from kvstore.raft.snapshot.repair import REPAIRS_MAX, RETAINED_LOG_BYTES, TURN_MIN_S, SnapshotRequests
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.stalls import FLUSH_STALL_S, SYNC_HANG_S, SYNC_STALL_S, SYNCS_PER_FLUSH, UNSYNCED_ENTRIES_MAX, Stalls
 from kvstore.raft.timer import ResettableTimer
@@ -69,6 +73,7 @@ from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.shares import STEP_S_MAX
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.shortage import lacked_by
 from kvstore.system.timing.meters import Meter
 from kvstore.work import Slices
 
@@ -100,11 +105,13 @@ class RaftNode:
         data_dir: str,
         open_machine: Callable[[str], StateMachine],
         log: Log,
+        open_read_only: Callable[[str], StateMachine] | None = None,
     ) -> None:
+        """`open_read_only` is required if `open_machine` can change existing files."""
         self.config = config
         self._env = env
         self._data_dir = data_dir
-        self._open_machine = open_machine
+        self._open_machine, self._open_read_only = open_machine, open_read_only or open_machine
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
@@ -125,6 +132,10 @@ class RaftNode:
         self._transport: Transport
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
+        self._integrity: Integrity
+        self._repair_requests: SnapshotRequests
+        self._request_repair_at = -math.inf
+        self._repair_from = 0  # the oldest snapshot that may replace the damaged state; 0 if none is wanted
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
@@ -157,39 +168,13 @@ class RaftNode:
 
     async def start(self) -> None:
         """Recover state and log, then listen. If it raises `StartupError` or OSError, nothing stays open."""
-        env, files, config = self._env, self._env.files, self.config
-        files.make_dirs(f"{self._data_dir}/wal")
-        if config.listen_address:
-            self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
-        self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
-        self._state_directory.sweep()
-        self._saved_members = saved = SavedMembers(files, self._data_dir)
-        self.machine = self._open_machine(self._state_directory.current())
-        try:
-            self._wal = open_log(env, f"{self._data_dir}/wal", self.machine, self._log)
-        except BaseException:
-            self.machine.close()
-            raise
-        self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
-        self._flush = StateFlush(
-            env, config, self._wal, saved, lambda n: self._replicas.lowest_needed(n), self._fail_storage
-        )
-        own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
-        self._roster = Roster(own, config.members)
-        self._transport = Transport(env, own, config.listen_address, self, self._log)
-        self._transport.introduce, self._transport.on_refused = self._introduce, self._on_refused
-        self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
-        election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
-        self._elections = Elections(env.chance, *election_s, env.clock.monotonic())
-        self._build_engine()
-        if config.listen_address:
-            try:
-                self._check_key(self._apply_roster())  # before anybody can connect
+        self._check_directory()
+        with ExitStack() as on_error:
+            self._open(on_error)
+            if self.config.listen_address:
+                self._apply_roster()  # before anybody can connect
                 await self._transport.start()
-            except StartupError:
-                self._wal.close()
-                self.machine.close()
-                raise
+            on_error.pop_all()
         self._running = True
         self._apply_members()
         self._log.info(
@@ -200,6 +185,40 @@ class RaftNode:
             last=self._wal.last_index,
         )
         self._wake()
+
+    def _check_directory(self) -> None:
+        with checked(self._env.files, self._data_dir, self._open_read_only) as (wal, machine):
+            members, _ = newest_configuration(wal.member_entries, machine.members if machine else b"", (0, 0), ())
+        if self.config.listen_address:
+            credential = members.credential(self.config.name, wal.node_id)
+            proofs.check_key(self._env.files, f"{self._data_dir}/KEY", credential)
+
+    def _open(self, on_error: ExitStack) -> None:
+        env, files, config = self._env, self._env.files, self.config
+        files.make_dirs(f"{self._data_dir}/wal")
+        if config.listen_address:
+            self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
+        self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
+        self._state_directory.sweep()
+        self._saved_members = saved = SavedMembers(files, self._data_dir)
+        self.machine = self._open_machine(self._state_directory.current())
+        on_error.callback(self.machine.close)
+        self._wal = open_log(env, f"{self._data_dir}/wal", self.machine, self._log)
+        on_error.callback(self._wal.release)
+        self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
+        self._flush = StateFlush(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
+        own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
+        self._roster = Roster(own, config.members)
+        self._transport = Transport(env, own, config.listen_address, self, self._log)
+        self._transport.introduce, self._transport.on_refused = self._introduce, self._on_refused
+        self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
+        self._integrity = Integrity(
+            env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
+        )
+        self._repair_requests = SnapshotRequests(self._roster, self._transport, self._snapshots.receiver)
+        election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
+        self._elections = Elections(env.chance, *election_s, env.clock.monotonic())
+        self._build_engine()
 
     def _build_engine(self) -> None:
         """Create all parts that depend on log and state: at the start, and after a snapshot was installed."""
@@ -346,7 +365,14 @@ class RaftNode:
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
         is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
-        return own + self._replicas.alarms
+        return own + (f"{STATE_DAMAGED}:{self.config.name}",) * self._reports_damage() + self._replicas.alarms
+
+    def _reports_damage(self) -> bool:
+        """Return whether there is damage, or a record of repaired damage that no operator has deleted yet."""
+        if self._state_directory.has_quarantine:
+            with suppress(OSError):  # the alarm stays on
+                self._state_directory.quarantined()
+        return bool(self.machine.damage or self._wal.damage or self._state_directory.has_quarantine)
 
     def _role(self) -> str:
         if self._failure is not None:
@@ -415,10 +441,10 @@ class RaftNode:
         if differing := self._digests.add(peer, digest):
             self._log.error("replicas differ", alarm=REPLICAS_DIFFER, peers=differing, index=digest.index)
 
-    def verify_state(self) -> None:
-        """Read all files of the state in a thread. If they are damaged, the node fails with `StateDamaged`."""
+    def verify_files(self) -> None:
+        """Start reading all files in a thread. Damage raises an alarm, and is repaired if possible."""
         if self._refusal() is None:
-            self._snapshots.verify()
+            self._integrity.request()
 
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
         self._changes.add_learner(member, done, version)
@@ -469,6 +495,7 @@ class RaftNode:
         self._send_clock(name, ClockReply(self._engine.term, _CONNECTED, 0))
         self.ask_clocks()
         self._send_digest(name)
+        self._repair_requests.reset_backoff()
         self._replicas.up(name)
         self._wake()
 
@@ -500,9 +527,11 @@ class RaftNode:
             self._inbox.clear()
             return
         now = self._env.clock.monotonic()
-        if now >= self._check_at and not self._check_disks(now):
-            return
         try:
+            if now >= self._check_at:
+                self._check_damage(now)
+                if not self._check_disks(now):
+                    return
             if self._inbox:
                 self._receive_all(now)
             if not self._leads:
@@ -531,15 +560,13 @@ class RaftNode:
             self._set_timer()
 
     def _check_disks(self, now: float) -> bool:
-        """React to damage and to stalls, twice for each heartbeat. Return False if this node has failed."""
+        """React to stalls, twice for each heartbeat. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
         self._elections.sync_s = sync.usual_s
         if now - sync.slow_at > SYNC_HANG_S and now - sync.began_at < SYNC_STALL_S and flush_delay < 1:
             self._patience = 1
-        if self.machine.damage:
-            self._fail(StateDamaged(self.machine.damage))
-        elif now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
+        if now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
             self._fail(DiskHangs(now - sync.began_at))
         elif self._leads:
             held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
@@ -559,6 +586,33 @@ class RaftNode:
     def _flush_delay(self, now: float) -> float:
         """Return how long the running flush has taken, as a multiple of what is acceptable."""
         return (now - self._flush.began_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
+
+    def _check_damage(self, now: float) -> None:
+        self._integrity.step(now, is_syncing=self._sync.running)
+        if not self._integrity.needs_replacement:
+            self._repair_from = 0
+        elif now >= self._request_repair_at:
+            self._request_repair(now)
+
+    def _request_repair(self, now: float) -> None:
+        """Ask for a replacement of the damaged state, and leave the leadership to an intact voter if there is one."""
+        self._request_repair_at = now + TURN_MIN_S
+        may_repair = self._state_directory.completed_repairs() < REPAIRS_MAX
+        if not may_repair:
+            message = f"the damage recurs after {REPAIRS_MAX} repairs: replace the machine, or delete state/damaged-*"
+            self._limited_log.warning(message, "repair")
+        elif not self._sole_voter:
+            self._repair_from = max(self._repair_from or self.machine.applied_index, self._wal.first_index)
+        self._repair_requests.send(now, self._repair_from, wants_snapshot=may_repair)
+        for peer in sorted(self._members.voters & self.alive() - {self.config.name}):
+            is_intact = f"{STATE_DAMAGED}:{peer}" not in self._replicas.alarms
+            if self.accepting and is_intact and self.match_index(peer) >= self.committed:
+                self.transfer(peer, lambda _error: None)  # the next round tries again
+
+    def _lowest_needed(self, flushed: int) -> int:
+        needed = self._replicas.lowest_needed(flushed)
+        is_retained = self._repair_from and self._wal.size_bytes < RETAINED_LOG_BYTES
+        return min(needed, self._repair_from) if is_retained else needed
 
     def _excuse_silence(self, blocked_at: float) -> None:
         """Give the peers a new timeout, because this node could not listen while a sync blocked its loop."""
@@ -617,8 +671,8 @@ class RaftNode:
                 if isinstance(action.message, StateDigest):
                     self._add_digest(action.peer, action.message)
                 else:
-                    is_new_enough = self.machine.applied_index >= action.message.min_index
-                    self._replicas.repair(action.peer, now, sends_snapshot=is_new_enough)
+                    can_help = self.machine.applied_index >= action.message.min_index and not self.machine.damage
+                    self._replicas.repair(action.peer, now, sends_snapshot=can_help)
             elif isinstance(action, actions.ForgetAcks):
                 self._replicas.lost_entries(action.peer)
             else:
@@ -839,11 +893,6 @@ class RaftNode:
         self._transport.identity = self._roster.own
         return members
 
-    def _check_key(self, members: Configuration) -> None:
-        credential = members.credential(self.config.name, self.node_id)
-        if credential is not None and credential.key != self._roster.own.key:
-            raise proofs.lost_key(f"{self._data_dir}/KEY")
-
     def _certify(self, changed: Configuration) -> Configuration:
         if self._key is None:  # the store is embedded now
             return self._members if changed.members == self._members.members else changed
@@ -875,6 +924,10 @@ class RaftNode:
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         """Return None if this node can take the snapshot that a peer offers, otherwise the reason."""
+        if self._repair_from and self._refusal() is None:
+            min_index = max(self._repair_from, self._wal.first_index)
+            refusal = self._why_not_believed(peer, checkpoint)
+            return refusal or self._repair_requests.check_offer(peer, checkpoint, min_index)
         if not self._running or self._failure is not None or self._engine.is_leader:
             return Unavailable("this node cannot take a snapshot now", code="unavailable")
         return self._why_not_believed(peer, checkpoint)
@@ -886,7 +939,7 @@ class RaftNode:
 
     def snapshot_held(self, checkpoint: Checkpoint) -> bool:
         """Return whether this node holds everything in the snapshot already. Then the peer need not send it."""
-        return self._running and self._failure is None and not self._engine.is_leader and self._holds(checkpoint)
+        return not (self._refusal() or self._engine.is_leader or self._repair_from) and self._holds(checkpoint)
 
     def snapshot_received(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
         """Install the verified checkpoint in `path`, unless the log has caught up with it meanwhile.
@@ -894,6 +947,9 @@ class RaftNode:
         First switch the state, then reset the log. A crash in between leaves a state that is ahead of its log, and
         `reconcile` repairs that.
         """
+        if self._repair_from:
+            self._replace_state(peer, checkpoint, path, finish)
+            return
         busy = self._sync.running or self._flush.running or self._snapshots.taking
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot take a snapshot now", code="unavailable"))
@@ -931,6 +987,15 @@ class RaftNode:
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()
 
+    def _replace_state(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
+        """Stop, so that the server reopens this node with the snapshot, which may be older than the damaged state."""
+        if refusal := self.snapshot_offered(peer, checkpoint):
+            finish(refusal)
+            return
+        self._state_directory.retain(path)
+        finish(None)
+        self._fail(StateDamaged(self.machine.damage, replacement=path))
+
     def _holds(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log reaches the checkpoint already. Then an install would lose entries (fault 15 of
         pysyncobj in docs/develop/raft.md)."""
@@ -960,7 +1025,8 @@ class RaftNode:
         if isinstance(self._failure, DiskHangs):  # the hung sync has returned with an error
             self._failure = StorageFailure(error)
             self._log.error("the disk has failed", reason=self._failure.message)
-        self._fail(StateDamaged(self.machine.damage) if self.machine.damage else StorageFailure(error))
+        is_damage = self.machine.damage and self._wal.failed is None and not lacked_by(error)
+        self._fail(StateDamaged(str(error)) if is_damage else StorageFailure(error))
 
     def _fail(self, failure: KvError) -> None:
         """Go silent, so that the others elect another leader. Committed data can still be read here, with

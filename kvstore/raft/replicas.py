@@ -80,6 +80,7 @@ class Replicas:
         self._no_room: set[str] = set()  # their connection has no room, until the transport reports that it was drained
         self._need_snapshot: set[str] = set()  # they need a snapshot, and it has not begun yet
         self._receiving: set[str] = set()
+        self._repairing: set[str] = set()  # they receive a snapshot too, but may still be appending entries
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
         self._expiring: dict[str, dict[str, float]] = {}  # by peer: alarms that end by themselves, and when
@@ -179,17 +180,15 @@ class Replicas:
     def repair(self, peer: str, now: float, *, sends_snapshot: bool) -> None:
         """Raise an alarm for a peer whose state is damaged, and perhaps send it a snapshot. Followers do this too."""
         self._expiring.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
-        if not sends_snapshot:
-            return
-        if self._engine.is_leader:
-            self.needs_snapshot(peer)
-        elif peer not in self._receiving and now >= self._retry_at.get(peer, now):
-            self._begin_snapshot(peer)
+        if sends_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
+            self._log.info("peer needs a snapshot", peer=peer)
+            self._repairing.add(peer)
+            self._snapshots.send(peer, partial(self._repair_sent, peer))
 
-    def _begin_snapshot(self, peer: str) -> None:
-        self._log.info("peer needs a snapshot", peer=peer)
-        self._receiving.add(peer)
-        self._snapshots.send(peer, partial(self._sent, peer))
+    def _repair_sent(self, peer: str, error: KvError | None, _sent: Checkpoint | None) -> None:
+        self._repairing.discard(peer)
+        if error is not None:
+            self._sent(peer, error, None)
 
     def _raise_alarm(self, peer: str, alarm: str, reason: str) -> None:
         if self._alarms.get(peer) != alarm:
@@ -210,11 +209,13 @@ class Replicas:
         if not (self._need_snapshot or self._receiving):
             return
         self._need_snapshot -= self._receiving
-        due = {peer for peer in self._need_snapshot if now >= self._retry_at.get(peer, now)}
+        due = {peer for peer in self._need_snapshot - self._repairing if now >= self._retry_at.get(peer, now)}
         self._need_snapshot -= due
         for peer in sorted(due):
             self._catching_up[peer] = _CatchUp(now)
-            self._begin_snapshot(peer)
+            self._log.info("peer needs a snapshot", peer=peer)
+            self._receiving.add(peer)
+            self._snapshots.send(peer, partial(self._sent, peer))
         if now >= self._alive_due:
             self._alive_due = now + self._heartbeat_s
             for peer, catch_up in self._catching_up.items():
@@ -254,7 +255,7 @@ class Replicas:
         for by_peer in (self._catching_up, self._alarms, self._retry_at, self._expiring):
             for peer in by_peer.keys() - set(names):
                 del by_peer[peer]
-        for peer in self._receiving - set(names):
+        for peer in (self._receiving | self._repairing) - set(names):
             self._snapshots.cancel(peer)
 
     def leadership_lost(self) -> None:

@@ -29,6 +29,11 @@ def open_machine(
     return Machine(open_storage, path, EXTENSION, retention or Retention(), scrub_ms)
 
 
+def open_read_only(open_storage: OpenStorage, path: str) -> Machine:
+    """Open the state in a directory without changing it. Raises what `Machine` raises."""
+    return open_machine(lambda directory, _read_only=False: open_storage(directory, True), path)
+
+
 def build_node(
     options: ServerOptions, env: Environment, log: Log, open_storage: OpenStorage | None = None
 ) -> ServerNode:
@@ -51,6 +56,6 @@ def build_node(
         )
         scrub_ms = math.ceil(options.scrub_interval_s * 1000)
         machine_at = partial(open_machine, opening, retention=options.retention, scrub_ms=scrub_ms)
-        return RaftNode(config, env, data_dir, machine_at, log)
+        return RaftNode(config, env, data_dir, machine_at, log, partial(open_read_only, opening))
 
     return ServerNode(options, env, log, open_raft, opening)

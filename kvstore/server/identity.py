@@ -18,15 +18,16 @@ from contextlib import suppress
 import google_crc32c
 import msgspec
 
+from kvstore.protocol.alarms import damage_advice
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
-from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
+from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import was_bootstrapped_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Chance, Files
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import is_io_error, lacked_by
 
 # `upgrade.py` converts directories of the formats 2 and 3.
 DATA_FORMAT = 4
@@ -42,7 +43,7 @@ _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _OF_CONSENSUS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
-    "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint|damaged)-[0-9]+|DAMAGED|repair|room\.tmp"),
+    "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint|damaged)-[0-9]+|damaged-files|DAMAGED|repair|room\.tmp"),
 }
 
 
@@ -122,9 +123,11 @@ def read_meta(files: Files, path: str) -> Meta:
     except (OSError, ValueError) as error:
         if lack := lacked_by(error):
             raise StartupError(f"{meta_path} cannot be read ({error}): free some {lack}, then start again") from error
+        retry = "Start the node again, and read on only if the error persists. " * is_io_error(str(error))
         raise StartupError(
-            f"{meta_path} cannot be read ({error}): restore it from a backup, or remove this node from the "
-            "cluster and join it anew with an empty directory",
+            f"{meta_path} cannot be read ({error}). {retry}Replace this node (`kvstore leave`, then `kvstore join` "
+            "with a new directory). If no majority of the nodes is intact, move the file away and run "
+            "`kvstore recover`",
             code="state_damaged",
         ) from error
 
@@ -233,8 +236,7 @@ class DataDirectory:
         if not self.has_log:
             raise StartupError(
                 f"the log is missing: there is no segment in {self.path}/wal, and what this node acknowledged was in "
-                "it. Put it back if it was moved, or restore the whole directory from a backup. Otherwise remove this "
-                "node from its cluster with `kvstore leave` and join it anew with an empty directory",
+                f"it. Put it back if it was moved. {damage_advice(self.path)}",
                 code="wal_damaged",
             )
         return meta
@@ -250,14 +252,15 @@ class DataDirectory:
         say that it is empty: it would give its data up for that of a new cluster. `may_have_data` turns this off.
         """
         files = self._files
-        if may_have_data or self.has_log or not StateDirectory(files, f"{self.path}/state").found():
-            segment_bytes = SEGMENT_BYTES if self.has_log else _FIRST_SEGMENT_BYTES
-            wal = Wal.open(
-                files, f"{self.path}/wal", node_id=f"{chance.getrandbits(64):016x}", segment_bytes=segment_bytes
-            )
-            wal.release()
+        if self.has_log:
+            files.sync_dir(f"{self.path}/wal")  # an earlier start may have been killed before it did
+            wal = Wal.open(files, f"{self.path}/wal", node_id="", read_only=True)
             if may_have_data or wal.last_index <= 1:  # every log begins with one entry
                 return wal.node_id
+        elif may_have_data or not StateDirectory(files, f"{self.path}/state").found():
+            node_id = f"{chance.getrandbits(64):016x}"
+            Wal.open(files, f"{self.path}/wal", node_id=node_id, segment_bytes=_FIRST_SEGMENT_BYTES).release()
+            return node_id
         raise StartupError(
             f"{self.path} has the data of a node, but no META, which names its cluster; nothing was changed. Put META "
             "back. Or remove this node with `kvstore leave`, and join it anew with an empty directory. If this is the "

@@ -25,9 +25,9 @@ next one. An initial member of a new cluster opens its listeners first, and wait
 **Stop**: stop reading, transfer leadership, drain the requests in flight, close the listeners, stop consensus. Each
 step has a timeout.
 
-When the disk was full and has space again, the node reopens log and state (`recovery.py`). This is like a start, but
-the directory stays locked and the listeners stay open. Whenever the state turns out to be damaged, the node repairs it
-before it goes on (`raft/snapshot/repair.py`), and refuses all requests meanwhile.
+After a storage failure, the node reopens log and state (`recovery.py`). This is like a start, but the directory stays
+locked and the listeners stay open. If damage keeps it from opening the state, or stops it twice at the same entry, it
+rejects all requests until the state is repaired (`raft/snapshot/repair.py`).
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen, is_loopback_address
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_room
+from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_room, is_confirmed
 from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
+from kvstore.raft.membership.proofs import LostKey
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.snapshot.state_directory import StateDirectory
@@ -82,6 +83,7 @@ from kvstore.state.machine import Machine, inspect_checkpoint
 from kvstore.state.mvcc import Retention
 from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
+from kvstore.system.shortage import is_io_error
 from kvstore.system.timing.meters import Meter
 from kvstore.system.tls.certificates import CertificateFiles
 from kvstore.work import pause
@@ -174,9 +176,8 @@ class ServerNode:
         self._directory: DataDirectory
         self.bootstrap: Bootstrap | None = None  # while this node waits for it
         self.repair: Repair | None = None  # while the damaged state is being replaced
-        self._unmarked_damage = ""  # found while running, and not recorded on the disk yet
-        self._states = StateDirectory(env.files, f"{options.data_dir}/state")
-        self._keeps_damaged_files = False
+        self._damage: StateDamaged | None = None  # the next reopening has to replace the state
+        self._failed_index, self._failing_since = -1, env.clock.monotonic()  # where storage last failed, and since when
         self._raft: RaftNode
         self._log_clock: LogClock
         self._command_clock: CommandClock
@@ -264,25 +265,43 @@ class ServerNode:
     async def _start_raft(self) -> RaftNode:
         """Open log and state, after a repair if the state is damaged. Raises OSError and `StartupError`."""
         env, data_dir = self._env, self.options.data_dir
-        while True:  # `Repair` gives up after `REPAIRS_MAX`
-            raft = self._open_raft(self.options, env, data_dir, self._log)
+        raft = self._open_raft(self.options, env, data_dir, self._log)
+        damage, self._damage = self._damage, None
+        if damage is not None and damage.replacement:
+            kept = StateDirectory(env.files, f"{data_dir}/state").replace_damaged(damage.replacement, damage.damage)
+            self._log.warning("the state is repaired", damaged_files=kept)
+        elif damage is not None:
+            await self._repair(raft, damage.damage)
+        while True:  # `Repair` gives up after `REPAIRS_MAX`, and waits between attempts after an I/O error
             try:
                 await raft.start()
             except StartupError as error:
-                if error.code != "state_damaged" or self._stopped:
+                if error.code != "state_damaged" or isinstance(error, LostKey):
                     raise
-                inspect = partial(inspect_checkpoint, self._open_storage, is_cancelled=lambda: self._stopped)
-                self.repair = Repair(raft.config, env, data_dir, inspect, self._log, error.message)
+                await self._repair(raft, error.message)
             else:
-                self._keeps_damaged_files = bool(self._states.quarantined())
                 return raft
-            try:
-                if env.tls is not None and not self._started:
-                    env.tls.trust.set_revoked(self._directory.revoked())
-                await self._open_listeners()
-                await self.repair.run()
-            finally:
-                self.repair = None
+
+    async def _repair(self, raft: RaftNode, damage: str) -> None:
+        env = self._env
+        if self._stopped:
+            raise asyncio.CancelledError
+        confirmed = is_confirmed(damage, env.clock.monotonic() - self._failing_since)
+        inspect = partial(inspect_checkpoint, self._open_storage, is_cancelled=lambda: self._stopped)
+        try:
+            self.repair = Repair(raft.config, env, self.options.data_dir, inspect, self._log, damage)
+        except StartupError as error:
+            if not is_io_error(damage):
+                raise
+            advice = f"Start the node again, and read on only if the error persists: {error.message}"
+            raise StartupError(f"the disk cannot be read ({damage}). {advice}") from error
+        try:
+            if env.tls is not None and not self._started:
+                env.tls.trust.set_revoked(self._directory.revoked())
+            await self._open_listeners()
+            await self.repair.run(is_confirmed=confirmed)
+        finally:
+            self.repair = None
 
     async def _bootstrap_cluster(self, restored: Meta | None) -> Meta:
         """Wait until the cluster is bootstrapped, and record it. `restored` is the `META` that a restore has
@@ -330,9 +349,6 @@ class ServerNode:
         self._reads.stop()
         self._relay.stop()
         await self._raft.stop()
-        if self._unmarked_damage:
-            self._states.mark_damaged(self._unmarked_damage)
-            self._unmarked_damage = ""
         self._directory.check(self.options.name, self.options.cluster_id)
         self._raft = await self._start_raft()
         self._assemble()
@@ -437,10 +453,7 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=(QUOTA,) * self._quota.exceeded
-            + status.alarms
-            + self.damage_alarms()
-            + machine.backups.alarms(now_ms),
+            alarms=(QUOTA,) * self._quota.exceeded + status.alarms + machine.backups.alarms(now_ms),
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,
@@ -453,12 +466,8 @@ class ServerNode:
         )
 
     def damage_alarms(self) -> tuple[str, ...]:
-        """Return the alarm that lasts from the discovery of damage until an operator deletes the damaged files."""
-        if self._keeps_damaged_files:
-            with suppress(OSError):  # the alarm stays
-                self._keeps_damaged_files = bool(self._states.quarantined())
-        is_damaged = self.repair is not None or (self._started and isinstance(self._raft.failure, StateDamaged))
-        return (f"{STATE_DAMAGED}:{self.options.name}",) * (is_damaged or self._keeps_damaged_files)
+        """Return the alarm of a node that has no status, because it is waiting for its repair."""
+        return (f"{STATE_DAMAGED}:{self.options.name}",) * (self.repair is not None)
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
         """Respond with the status, which every client needs to find the leader. Only an admin key also gets the
@@ -476,7 +485,11 @@ class ServerNode:
         def tell() -> None:
             while frame.digest and self.machine.is_applying and pause():
                 pass  # a digest has whole entries
-            status = self.status(digest=frame.digest)
+            try:
+                status = self.status(digest=frame.digest)
+            except OSError as error:
+                reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+                return
             if not rights.is_admin:
                 members = tuple(msgspec.structs.replace(one, peer_address="", node_id="") for one in status.members)
                 status = msgspec.structs.replace(status, members=members, node_id="")
@@ -803,16 +816,16 @@ class ServerNode:
                 self._log.error("the copy of the revoked certificates is outdated", error=str(error))
 
     def _failed(self, error: KvError) -> None:
-        """Tell the process that consensus has stopped (`on_fatal`). Local reads go on unless the state is damaged.
-
-        After a shortage, a hang or damage, the node tries to come back by itself.
-        """
+        """Tell the process that consensus has stopped (`on_fatal`). After a storage failure, try to come back."""
         self.on_fatal(error)
-        if isinstance(error, StateDamaged):
-            self._unmarked_damage = error.damage
-            self._recovery.begin(at_once=True)
-        elif isinstance(error, StorageFailure) and error.lacks:
-            self._recovery.begin()
+        if not isinstance(error, StorageFailure):
+            return
+        has_recurred = self.machine.applied_index == self._failed_index
+        if not has_recurred:
+            self._failed_index, self._failing_since = self.machine.applied_index, self._env.clock.monotonic()
+        if isinstance(error, StateDamaged) and (has_recurred or error.replacement):
+            self._damage = error
+        self._recovery.begin(at_once=isinstance(error, StateDamaged))
 
     def _probe_room(self) -> None:
         """Raise OSError while the node still lacks what made it stop. Runs in a thread."""
@@ -820,8 +833,6 @@ class ServerNode:
             raise TimeoutError("a sync of the log has not returned")
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
-        if not failure.lacks:
-            raise OSError(failure.message)
         check_room(self._env.files, self.options.data_dir, failure.room_bytes)
 
     def _gave_up(self, error: KvError) -> None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, BinaryIO
 
 from msgspec import Raw, Struct, msgpack
@@ -23,14 +24,15 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import bootstrap_hash, bootstrapped_id, from_backup
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
+from kvstore.raft.preflight import checked
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
-from kvstore.server.assembly import EXTENSION, open_machine
+from kvstore.server.assembly import EXTENSION, open_machine, open_read_only
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
 from kvstore.server.upgrade import upgrade
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
-from kvstore.state.storage.storage import OpenStorage, Storage
+from kvstore.state.storage.storage import OpenStorage
 from kvstore.system.env import Chance, Files
 
 # --- restoring --------------------------------------------------------------------------------------------------------
@@ -241,24 +243,13 @@ def _fill(
 
 @contextmanager
 def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
-    """Open the log and the state of a node, if a start would take them. Raises `StartupError`.
-
-    The state can only be read. It is None if there is none. That is right if the log begins at the first entry, because
-    a start then makes the state from the log.
-    """
-
-    def to_read(path: str, _read_only: bool = False, /) -> Storage:
-        return open_storage(path, True)
-
-    with ExitStack() as stack:
-        path = StateDirectory(files, f"{data_dir}/state").found()
-        machine = open_machine(to_read, path) if path else None
-        if machine is not None:
-            stack.callback(machine.close)
-        wal = Wal.open(files, f"{data_dir}/wal", node_id="")
-        stack.callback(wal.release)
-        wal.check_continues(0 if machine is None else machine.applied_index)
-        yield wal, machine
+    """Like `checked`, but the log can be written."""
+    with checked(files, data_dir, partial(open_read_only, open_storage)) as (_, machine):
+        wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index if machine else 0)
+        try:
+            yield wal, machine
+        finally:
+            wal.release()
 
 
 def _applied(machine: Machine | None) -> tuple[bytes, tuple[int, int]]:
@@ -334,7 +325,7 @@ def replay(
     with (
         closing(DataDirectory(files, data_dir)),
         closing(open_machine(open_storage, StateDirectory(files, f"{data_dir}/state").current())) as machine,
-        closing(Wal.open(files, f"{data_dir}/wal", node_id="")) as wal,
+        closing(Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index)) as wal,
     ):
         files.sync_dir(f"{data_dir}/state")
         with_requests = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
@@ -357,16 +348,13 @@ def replay(
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:
-    """Return the content of a data directory as plain data. Raises the `StartupError` of a start.
-
-    Changes nothing, except that it cuts a torn end of the log, as the next start would.
-    """
+    """Return the content of a data directory as plain data. Changes nothing. Raises a start's `StartupError`."""
     if not files.is_dir(data_dir) or not files.exists(f"{data_dir}/META"):
         raise StartupError(f"there is no node's data in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.meta()
-        directory.check(meta.name)  # raises if the log is missing: opening it would make a new one
-        with _opened(files, open_storage, data_dir) as (wal, machine):
+        directory.check(meta.name)  # raises if the log is missing
+        with checked(files, data_dir, partial(open_read_only, open_storage)) as (wal, machine):
             state = {"applied_index": 0} if machine is None else machine.describe(digest)
             members, applied_at = _applied(machine)
             configuration, _ = newest_configuration(wal.entries, members, applied_at, ())

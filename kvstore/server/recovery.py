@@ -4,8 +4,8 @@ Such a node takes no part in consensus and refuses writes (`raft/log/storage_fai
 whether there is enough again, with some in reserve. Then it opens log and state anew, as a restart does. It reads them
 from the disk and uses nothing that was in memory. So nothing is lost or done twice. Clients keep their connections.
 
-A node whose disk hung comes back in the same way. So does one whose state is damaged, but it begins at once, and
-repairs the state before it opens it.
+A node whose disk has hung or failed comes back in the same way, so a failed sync is never retried. So does one that has
+stopped because of a damaged state, but it starts immediately.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.protocol.errors import InternalError, KvError, StartupError
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import is_io_error, lacked_by
 from kvstore.system.timing.countdown import Countdown
 
 # A check costs a few file operations. To come back costs the node a replay of its log, and perhaps the others an
@@ -85,7 +85,8 @@ class Recovery:
         try:
             await self._reopen()
         except (OSError, MemoryError, StartupError) as error:
-            if lacked_by(error) or (isinstance(error, StartupError) and error.code in _TRANSIENT):
+            has_transient_code = isinstance(error, StartupError) and error.code in _TRANSIENT
+            if lacked_by(error) or is_io_error(str(error)) or has_transient_code:
                 self._log.warning("the node could not come back yet", error=str(error))
                 self._wait()
             else:

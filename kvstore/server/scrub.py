@@ -4,7 +4,7 @@ A scrub begins on all replicas at the same entry: the first whose log time is in
 
 1. The node hashes its records and access keys as of that entry, and exchanges the digest with its peers. A difference
    raises an alarm. Nothing is repaired, because a bug may have changed the majority.
-2. The node verifies a checkpoint of its files, which bypasses RocksDB's caches. Damage starts a repair.
+2. The node reads its state and its log from the disk, and verifies their checksums (`raft/integrity.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvstore.system.timing.countdown import Countdown
 # A page takes about 2 ms, so a scrub uses a tenth of a core and hashes 25,000 records a second.
 PAGE_RECORDS, PAGE_EVERY_S = 500, 0.02
 _POLL_S = 1.0
-# Verification is not paced, so each node begins it at a random time within this share of the interval.
+# Nodes may share their storage, so each starts verifying at a random time within this share of the interval.
 _STAGGER = 0.01
 
 
@@ -42,6 +42,7 @@ class Scrub:
                 records, more = scan.records.page(PAGE_RECORDS)
             except OSError as error:  # if that is damage, the storage has recorded it
                 self._log.error("scrub failed", error=str(error))
+                self._raft.verify_files()
         if scan is None or more is None:
             self._machine.scrub = None
             self.start()
@@ -58,5 +59,5 @@ class Scrub:
         self._countdown.start(self._env.chance.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:
-        self._raft.verify_state()
+        self._raft.verify_files()
         self.start()

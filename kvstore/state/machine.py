@@ -96,6 +96,7 @@ from kvstore.state.storage.layout import (
 )
 from kvstore.state.storage.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import RETRY_LATER
+from kvstore.system.shortage import lacked_by
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
 # The kinds of log entries, as in `raft/model/fsm.py`. A test compares the two, because `state` does not import `raft`.
@@ -156,7 +157,6 @@ class Machine:
         "_access_change",
         "_backups",
         "_command_reads",
-        "_damage",
         "_exports",
         "_feed",
         "_leases",
@@ -193,7 +193,7 @@ class Machine:
         Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`, `data_format_older`) or
         `StorageFailed`.
         """
-        self.scrub_ms, self._damage = scrub_ms, ""
+        self.scrub_ms = scrub_ms
         self.is_stopping = False  # set it to cancel the verification of checkpoints, which may take minutes
         self.scrub: ScrubScan | None = None
         """The scrub that has begun. Its reader sets this to None at the end, and no other begins until then."""
@@ -308,7 +308,7 @@ class Machine:
 
     @property
     def damage(self) -> str:
-        return self._damage or self._storage.damage
+        return self._storage.damage
 
     @property
     def version(self) -> int:
@@ -852,14 +852,27 @@ class Machine:
 
         Returns its position. Raises `StorageFailed` and `StartupError`. May run in a thread beside `apply`.
         """
-        self.flush()
-        self._storage.checkpoint(path)
+        if self.damage:
+            raise StorageFailed(self.damage)
+        return self._verified_copy(path, lambda: self.is_stopping)
+
+    def verify(self, scratch_path: str, is_cancelled: Callable[[], bool]) -> None:
+        """Read all files from the disk, and set or clear `damage`. Raises and runs like `checkpoint`."""
+        self._verified_copy(scratch_path, is_cancelled)
+        self._storage.damage = ""
+
+    def _verified_copy(self, path: str, is_cancelled: Callable[[], bool]) -> Checkpoint:
         try:
-            return self.inspect(path)
-        except StartupError as error:
-            if error.code == "state_damaged":  # the copy links to this machine's own files
-                self._damage = error.message
+            flushed_index = self.flush()
+            self._storage.checkpoint(path)
+            copy = inspect_checkpoint(self._open_storage, path, is_cancelled)
+            if copy.index < flushed_index:
+                raise StorageFailed(f"the state is damaged: its files end at entry {copy.index}, not {flushed_index}")
+        except (StartupError, StorageFailed) as error:
+            if not (lacked_by(error) or is_cancelled()):  # the copy links to this machine's own files
+                self._storage.damage = str(error)
             raise
+        return copy
 
     def inspect(self, path: str) -> Checkpoint:
         return inspect_checkpoint(self._open_storage, path, lambda: self.is_stopping)

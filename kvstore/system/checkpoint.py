@@ -56,10 +56,10 @@ def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) 
 
 
 def _copy(files: SystemFiles, source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
-    current = files.read(f"{source}/CURRENT")
+    current = files.read_uncached(f"{source}/CURRENT")
     manifest = current.decode().strip()
     files.replace(f"{path}/CURRENT", current)
-    files.replace(f"{path}/{manifest}", files.read(f"{source}/{manifest}"))
+    files.replace(f"{path}/{manifest}", files.read_uncached(f"{source}/{manifest}"))
     linked = {name for name in os.listdir(source) if name.endswith(_TABLE)}
     for name in linked:
         try:

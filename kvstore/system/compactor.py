@@ -33,9 +33,9 @@ class _Debt(Struct):
 class Compactor:
     """The debts of one database. It has a thread while one of them is large enough to be checked."""
 
-    def __init__(self, db: Any, options: Any) -> None:
+    def __init__(self, db: Any, options: Any, is_paused: bool = False) -> None:
         """`db` is an open `rocksdict.Rdict`, and `options` are the `CompactOptions` for it."""
-        self._db, self._options = db, options
+        self._db, self._options, self.is_paused = db, options, is_paused
         self._debts: dict[str, _Debt] = {}
         # For `_debts` and `_thread`. The garbage collector may end a scan, which calls `owe`, while the lock is held.
         self._lock = threading.RLock()
@@ -63,6 +63,11 @@ class Compactor:
                 self._thread = threading.Thread(target=self._run, name="compactor", daemon=True)
                 self._thread.start()
 
+    def set_paused(self, is_paused: bool) -> None:
+        """Pause or resume all compactions, including RocksDB's own."""
+        self._db.set_options({"disable_auto_compactions": str(is_paused).lower()})
+        self.is_paused = is_paused
+
     def stop(self) -> None:
         """Break off a compaction, and wait for the thread. After that, the database can only be closed."""
         self._stopped.set()
@@ -88,7 +93,7 @@ class Compactor:
                     return
             began = time.monotonic()
             for debt in sorted(large, key=lambda debt: -debt.work_bytes):
-                if debt.work_bytes >= self.size_bytes(debt.first, debt.last):
+                if not self.is_paused and debt.work_bytes >= self.size_bytes(debt.first, debt.last):
                     self._compact(debt.first, debt.last)
                     break
             took_s = time.monotonic() - began

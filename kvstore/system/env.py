@@ -133,6 +133,9 @@ class Files(Protocol):
 
     def read(self, path: str) -> bytes: ...
 
+    def read_uncached(self, path: str) -> bytes:
+        """Read a file from the disk, even if it is in the page cache."""
+
     def replace(self, path: str, data: bytes) -> None:
         """Write a small file durably, as a whole or not at all. It is synced under another name, then renamed."""
 
@@ -446,6 +449,10 @@ class SystemFiles:
     def read(self, path: str) -> bytes:
         with open(path, "rb") as file:
             return file.read()
+
+    def read_uncached(self, path: str) -> bytes:
+        disk.evict(path)
+        return self.read(path)
 
     def replace(self, path: str, data: bytes) -> None:
         temporary = path + ".tmp"

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import google_crc32c
 
+from kvstore.system.files.disk import evict
 from kvstore.system.files.private import private
 
 _BLOCK_BYTES = 32 * 1024
@@ -40,18 +41,21 @@ def check_manifest(path: str) -> None:
             offset += _HEADER.size + length
 
 
-def missing_tables(path: str, names: set[str]) -> set[str]:
-    """Return those of the tables `names` that have no file in the database in `path`."""
-    return {name for name in names if not Path(path, name).exists()}
+def check_exists(path: str) -> None:
+    """Raise OSError if there is no database in `path`. rocksdict creates the directory even in read-only mode."""
+    os.stat(f"{path}/CURRENT")
 
 
 @contextmanager
 def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
     """Yield the path of a temporary database that consists of one table of the database in `path`. Raises OSError.
 
+    The table is evicted from the page cache, so that it is read from the disk.
+
     A scan of the whole database skips the blocks that a newer table has deleted as a range. A compaction still reads
     them, so damage there would be copied by a snapshot, and stop its receiver later.
     """
+    evict(f"{path}/{name}")
     number = int(Path(name).stem)
     fields = _varints(_LOG_NUMBER, 0, _NEXT_FILE_NUMBER, number + 1, _LAST_SEQUENCE, 2**55)
     fields += _varints(_NEW_FILE, 0, number, size_bytes)

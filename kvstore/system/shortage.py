@@ -1,8 +1,7 @@
-"""Tells resource exhaustion (a *shortage*, such as a full disk) from a broken disk.
+"""Classifies errors of the operating system that may end by themselves: shortages and I/O errors.
 
-A shortage of disk space, memory, threads or file descriptors ends at some time, and the disk is sound. A node then
-stops taking part, and comes back by itself (`server/recovery.py`). After any other failure, the disk may have lost what
-was written, so a person has to look at it.
+A *shortage* is resource exhaustion, such as a full disk, and says nothing about the data. An I/O error may be a brief
+outage of the storage or a bad sector, and only time can tell which.
 """
 
 from __future__ import annotations
@@ -32,6 +31,11 @@ def lacked_by(error: BaseException) -> str:
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
         return "threads"
     return _LACKED.get(error.errno or 0, "") if isinstance(error, OSError) else ""
+
+
+def is_io_error(message: str) -> bool:
+    """Return whether a message reports that the storage did not respond, as opposed to returning wrong data."""
+    return any(os.strerror(number) in message for number in (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN))
 
 
 def errno_in(text: str) -> int:

@@ -95,6 +95,9 @@ class Call:
         """The outcome of an attempt is unknown."""
         self._dispatcher.again(self)
 
+    def storage_failed(self, link: Link) -> None:
+        """A node could not serve the attempt because of its storage."""
+
     def released(self) -> None:
         """The call has ended, with a result or without."""
 
@@ -242,7 +245,7 @@ class Call:
 class ReadCall(Call):
     """A read. It changes nothing, so it can be retried at any node."""
 
-    __slots__ = ("_level", "_min_revision", "_request")
+    __slots__ = ("_level", "_min_revision", "_request", "_unreadable_at")
 
     def __init__(
         self,
@@ -261,6 +264,17 @@ class ReadCall(Call):
         self._request = request
         self._level = level
         self._min_revision = min_revision
+        self._unreadable_at: Link | None = None  # the last node whose storage has failed this read
+
+    def choose(self, pool: Pool) -> Link | None:
+        if self.address:
+            return pool.at(self.address)
+        if self._unreadable_at and self.route is not Route.LEADER:
+            return pool.avoiding(self._unreadable_at)
+        return pool.choose(self.route)
+
+    def storage_failed(self, link: Link) -> None:
+        self._unreadable_at = link
 
     def released(self) -> None:
         self._dispatcher.read_done()
@@ -384,6 +398,8 @@ class Dispatcher:
         """An attempt took no effect. Make another one, perhaps later."""
         if not call.address:
             self._pool.failed(link, code, hint)
+        if code == "storage_failed" and link is not None:
+            call.storage_failed(link)
         if code == "transfer_failed":
             call.fail(error_for(code, message))  # the operator decides whether to try again
         elif code == "not_leader" and hint and call.attempts == 1:

@@ -383,6 +383,13 @@ class Pool:
         link.open(now)
         return self._any_relay() if link.was_ours and not link.opens_soon(now) else None
 
+    def avoiding(self, failed: Link) -> Link | None:
+        """Return a ready link at random, which is `failed` only if there is no other. Start opening all links."""
+        for link in tuple(self._links.values()):
+            link.open(self.loop.time())
+        others = [link for link in self._links.values() if link.state is LinkState.READY and link is not failed]
+        return self.chance.choice(others) if others else self._any_ready()
+
     def leads(self, link: Link) -> bool:
         """Return whether requests for the leader go to this link directly."""
         return link is self._leader

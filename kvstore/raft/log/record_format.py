@@ -17,7 +17,7 @@ Each record says where its batch began. So **each record proves that everything 
 synced. In the last segment, the records after the unreadable one decide:
 
 - The batch of a later record began after the unreadable record. So the unreadable record was synced, and this is
-  damage. The log must not be opened.
+  damage. The log must not be opened, unless only the payload is damaged, and the state already contains the entry.
 - There is no such record. So the unreadable record belongs to the last batch, whose sync may not have ended before a
   power loss. The disk may then lack any sectors of the batch, so readable records in it prove nothing. The log is cut
   off at the unreadable record.
@@ -39,6 +39,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -60,6 +61,7 @@ class RecordKind(IntEnum):
 
 
 RESET_PAYLOAD = b"\x01"
+CONTINUED = 1  # the index of a MARK that follows the last record of a segment, and proves that another segment exists
 _ZEROES = bytes(64 * 1024)  # compared as a whole, which is a hundred times faster than byte by byte
 
 
@@ -69,6 +71,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     index: int
     term: int
     payload: bytes
+    damage: str = ""  # if set, `payload` is a placeholder
 
 
 class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
@@ -168,12 +171,18 @@ class Tail(NamedTuple):
 
 
 def read_records(
-    data: bytes, offset: int, header: SegmentHeader, end_position: int | None
+    data: bytes,
+    offset: int,
+    header: SegmentHeader,
+    end_position: int | None,
+    applied_index: int = 0,
+    pause: Callable[[], object] = lambda: None,
 ) -> tuple[list[Record], Tail]:
     """Return all records of a segment, and where they end. Raises `Damaged`.
 
     `data` holds the whole segment, and its records begin at `offset`. `end_position` is the position at which the next
-    segment begins; None for the last segment.
+    segment begins; None for the last segment. Entries up to `applied_index` may have a damaged payload
+    (`Record.damage`). `pause` is called before each record.
     """
     seed = seed_of(header.node_id)
     to_position = header.start_position - offset
@@ -181,7 +190,8 @@ def read_records(
     records: list[Record] = []
     position = batch_start = header.start_position
     while end_position is None or position < end_position:
-        offset = position - to_position
+        pause()
+        offset, reason = position - to_position, ""
         found = _read_header(seed, data, offset, position)
         if found is None:
             reason = "no intact record header"
@@ -190,10 +200,13 @@ def read_records(
         payload = data[payload_start : payload_start + found.payload_bytes]
         if len(payload) < found.payload_bytes or crc32c(0, payload) != found.payload_checksum:
             reason = f"the payload of record {found.index} in term {found.term} fails its checksum"
-            break
+            is_redundant = found.kind == RecordKind.ENTRY and found.index <= applied_index
+            if not is_redundant or not (position < synced_until or _find_proof(seed, data, offset, position)):
+                break
+            payload = RESET_PAYLOAD
         if found.kind not in _KINDS:
             raise Damaged(offset, f"unknown record kind {found.kind}")
-        records.append(Record(position, found.kind, found.index, found.term, payload))
+        records.append(Record(position, found.kind, found.index, found.term, payload, reason))
         position += RECORD_HEADER_BYTES + found.payload_bytes
         batch_start = found.batch_start
     else:

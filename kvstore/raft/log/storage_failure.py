@@ -8,7 +8,7 @@ import errno
 from kvstore.protocol.errors import Unavailable
 from kvstore.raft.log.wal import SEGMENT_BYTES
 from kvstore.system.env import Files
-from kvstore.system.shortage import OF_DISK, lacked_by
+from kvstore.system.shortage import OF_DISK, is_io_error, lacked_by
 
 # Room for the log's next segment and for one flush of the state. With less, the node would soon stop again.
 ROOM_BYTES = 2 * SEGMENT_BYTES
@@ -16,6 +16,13 @@ ROOM_BYTES = 2 * SEGMENT_BYTES
 SPARE_DESCRIPTORS = 24
 # Leftovers in this directory are removed at each start.
 _PROBE = "state/room.tmp"
+# Network storage usually fails over within this time. After that, an I/O error is treated as a bad sector.
+IO_ERROR_S = 10.0
+
+
+def is_confirmed(damage: str, failing_s: float) -> bool:
+    """Return whether `damage`, which has recurred for `failing_s` seconds, justifies replacing the files."""
+    return bool(damage) and (not is_io_error(damage) or failing_s >= IO_ERROR_S)
 
 
 class StorageFailure(Unavailable):
@@ -34,8 +41,8 @@ class StorageFailure(Unavailable):
             message = f"this node lacks {self.lacks} and takes no writes: {error}. Free some, and it goes on by itself"
         else:
             message = (
-                f"this node's disk failed and it takes no writes: {error}. Replace the disk if it is broken, then "
-                "restart the node"
+                f"this node's disk failed and it takes no writes: {error}. Replace the disk if it is broken. The "
+                "node rejoins by itself when the disk works again"
             )
         super().__init__(message)
 
@@ -53,9 +60,10 @@ class DiskHangs(StorageFailure):
 
 
 class StateDamaged(StorageFailure):
-    """The state's files are damaged (`snapshot/repair.py`)."""
+    """The node cannot continue with its damaged state, or has received a verified `replacement` (a path) for it."""
 
-    def __init__(self, damage: str) -> None:
+    def __init__(self, damage: str, replacement: str = "") -> None:
+        self.replacement = replacement
         self.lacks, self.room_bytes, self.damage = "an intact state", 0, damage
         Unavailable.__init__(self, f"this node has stopped serving: {damage}")
 
@@ -72,6 +80,8 @@ def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> Non
         probe = files.open(path, create=True)
         stack.callback(files.remove, path)
         stack.callback(probe.close)
+        probe.write_at(0, [b"probe"])
+        probe.sync()
         if room_bytes:
             if files.space(path)[0] < room_bytes:
                 raise OSError(errno.ENOSPC, "No space left on device", path)

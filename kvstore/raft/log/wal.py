@@ -1,8 +1,8 @@
 """The write-ahead log: Raft's entries, term and vote. A node promises nothing that is not durable here.
 
 The newest part of the log is also in memory (`entries`), because the engine reads it all the time. The disk is read
-only on opening, and for a peer that is very far behind (`unload_before`). `record_format.py` describes the files, and
-how a torn tail differs from damage.
+only on opening, by a scrub, and for a peer that is very far behind (`unload_before`). `record_format.py` describes the
+files, and how a torn tail differs from damage.
 
 Rules:
 
@@ -20,7 +20,7 @@ Rules:
 so a short one is damage. Zeroes are written ahead of the records now and then: the sync of a record that overwrites
 them needs no write to the file system's own journal.
 
-Call everything on the loop. Only two things may run in a thread: removals, and the function that `start_sync` returns.
+Call everything on the loop. Only removals, and the functions that the `start_…` methods return, may run in a thread.
 The log does not judge entries. The caller must append and truncate by Raft's rules.
 """
 
@@ -35,8 +35,10 @@ from typing import NamedTuple, cast
 
 from msgspec import Struct
 
+from kvstore.protocol.alarms import damage_advice
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.log.record_format import (
+    CONTINUED,
     FORMAT_VERSION,
     RECORD_HEADER_BYTES,
     RESET_PAYLOAD,
@@ -73,11 +75,6 @@ _TEMPORARY = "next.tmp"
 # system write its own journal. A larger value would make that sync slower.
 _ZERO_AHEAD_BYTES = 256 * 1024
 _ZEROES = bytes(_ZERO_AHEAD_BYTES)
-_ADVICE = (
-    "This part had been synced, so acknowledged writes may be missing, and the log is not opened. Remove this member "
-    "from the cluster (kvstore member remove), empty its data directory and join it again (kvstore join). Restore a "
-    "cluster of one from a backup."
-)
 
 
 class _Segment(NamedTuple):
@@ -135,6 +132,7 @@ class Wal:
         self.synced_position = 0
         self.durable_index = 0
         self.failed: OSError | None = None
+        self.damage = ""  # the files are damaged, but `entries` has everything that is needed to `rewrite` them
         self._buffer: list[bytes] = []
         self._batch_start = 0  # the position at which the buffer begins
         self._batch: _Batch | None = None
@@ -380,7 +378,7 @@ class Wal:
     def _remove(self, paths: list[str]) -> None:
         """Remove files. If this fails, the next opening removes them."""
         try:
-            for path in paths:
+            for path in filter(self._files.exists, paths):
                 self._files.remove(path)
         except OSError as error:
             self.failed = error
@@ -440,6 +438,11 @@ class Wal:
             file.sync()
             self._files.rename(temporary, batch.segment.path)
             self._files.sync_dir(self._directory)
+            if self._file is not None:
+                # Without this, a log that has lost its newest file would look complete. It is not worth a sync.
+                start = batch.segment.start_position
+                mark = encode_record_header(self._seed, RecordKind.MARK, start, start, CONTINUED, 0, b"")
+                self._file.write_at(self._end_offset, [mark])
         except BaseException:
             file.close()
             raise
@@ -471,6 +474,47 @@ class Wal:
                 code="state_damaged",
             )
 
+    # --- damage -------------------------------------------------------------------------------------------------------
+
+    def start_verification(self) -> Callable[[Callable[[], object]], str]:
+        """Return `verify(pause)`, which reads the synced records from the disk, and describes the first damage.
+
+        It returns "" if there is none, calls `pause` often, and raises OSError after a shortage.
+        """
+        ends = [*(segment.start_position for segment in self._segments[1:]), self.synced_position]
+        segments = list(zip(self._segments, ends, strict=True))
+
+        def verify(pause: Callable[[], object]) -> str:
+            for segment, end_position in segments:
+                try:
+                    data = self._files.read_uncached(segment.path)
+                    header, body_start = decode_segment_header(data)
+                    if len(data) < header.allocated_bytes:
+                        raise Damaged(len(data), "the file is truncated")
+                    read_records(data, body_start, header, end_position, pause=pause)
+                except (OSError, Damaged) as error:
+                    if lacked_by(error):
+                        raise
+                    if segment in self._segments:  # otherwise it has been compacted in the meantime
+                        return f"{segment.path} is damaged: {error}"
+            return ""
+
+        return verify
+
+    def rewrite(self) -> None:
+        """Atomically replace all segments by one with the term, the vote and the entries in memory. Raises OSError.
+
+        Unloaded entries are dropped, because the state contains them. No sync may be running.
+        """
+        self.sync()
+        entries = self.entries[max(self._loaded_from - self.first_index, 0) :]
+        self._obsolete, self._segments = [segment.path for segment in self._segments], []
+        self.truncate_from(0)
+        for entry in entries:
+            self.append(*entry)
+        self.sync(in_new_segment=True)
+        self.damage = ""
+
     # --- opening ------------------------------------------------------------------------------------------------------
 
     @classmethod
@@ -491,12 +535,14 @@ class Wal:
         `node_id` is stored when the log is created. Later it is ignored, and `.node_id` is the stored one. `log` gets a
         line if a torn tail was cut off. `in_thread` runs a function in a thread; the log uses it to remove old
         segments, which takes milliseconds. Without it, they are removed on the loop. If the log is very long, payloads
-        below `applied_index` are unloaded. With `read_only`, the log must exist; no file is changed or stays open.
+        below `applied_index` are unloaded. If a payload up to that index is damaged, the log starts at its entry, and
+        `damage` is set. With `read_only`, no file is changed or stays open.
 
         Raises `StartupError` (`wal_damaged`, `data_format_newer`), and OSError if the disk is full or fails.
         """
-        files.make_dirs(directory)
-        files.sync_dir(directory.rpartition("/")[0] or ".")
+        if not read_only:
+            files.make_dirs(directory)
+            files.sync_dir(directory.rpartition("/")[0] or ".")
         segments = []
         for name in files.list_dir(directory):
             if name == _TEMPORARY and not read_only:
@@ -505,7 +551,7 @@ class Wal:
                 segments.append(_Segment(int(stem), f"{directory}/{name}"))
         if segments:
             segments.sort()
-            newest = _read_segment(files, segments[-1], None)
+            newest = _read_segment(files, segments[-1], None, applied_index)
             # The first log of a node is small, and has no records. It is created again with its full size.
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
             allocated_bytes = newest.header.allocated_bytes or segment_bytes
@@ -525,7 +571,8 @@ class Wal:
                 raise
         else:
             wal = cls(files, directory, node_id, segment_bytes)
-            wal._create()
+            if not read_only:
+                wal._create()
         if in_thread is not None:
             wal._in_thread = in_thread
         return wal
@@ -551,12 +598,14 @@ class Wal:
         for record in newest.records:
             if record.kind == RecordKind.KEEP:
                 kept = record.index
+            elif record.kind == RecordKind.MARK and record.index == CONTINUED:
+                raise _refusal(self._segment_at(record.position).path, "is missing")
         # Ignore older segments: a crash interrupted their removal.
         self._segments = [segment for segment in segments if segment.start_position >= kept]
         if not self._segments or self._segments[0].start_position != kept:
-            raise StartupError(f"{self._segment_at(kept).path} is missing. {_ADVICE}", code="wal_damaged")
+            raise _refusal(self._segment_at(kept).path, "is missing")
         for segment, following in zip(self._segments, self._segments[1:], strict=False):
-            self._replay(segment, _read_segment(self._files, segment, following.start_position))
+            self._replay(segment, _read_segment(self._files, segment, following.start_position, applied_index))
             self.durable_index = self.last_index
             self.unload_before(applied_index)
         self._replay(self._segments[-1], newest)
@@ -607,6 +656,10 @@ class Wal:
             if not self._replay_record(record):
                 offset = loaded.body_start + record.position - segment.start_position
                 raise _damaged(segment.path, offset, "the record does not continue the log before it")
+            if record.damage:  # the first entry of a log is never applied or sent, so its payload is not needed
+                self.damage = f"{segment.path} is damaged: {record.damage}"
+                self._truncate(0)
+                self._replay_record(record)
 
     def _replay_record(self, record: Record) -> bool:
         """Repeat the change that the record describes. Return False if it is impossible at this place."""
@@ -642,19 +695,21 @@ class _Loaded(NamedTuple):
     size_bytes: int
 
 
-def _read_segment(files: Files, segment: _Segment, end_position: int | None) -> _Loaded:
+def _read_segment(files: Files, segment: _Segment, end_position: int | None, applied_index: int) -> _Loaded:
     path = segment.path
     try:
         data = files.read(path)
     except OSError as error:
         if lacked_by(error):
             raise
-        raise StartupError(f"{path} cannot be read: {error}. {_ADVICE}", code="wal_damaged") from error
+        raise _refusal(
+            path, f"cannot be read ({error}). Start the node again, and read on only if the error persists"
+        ) from error
     try:
         header, body_start = decode_segment_header(data)
         if header.start_position != segment.start_position:
             raise Damaged(0, f"the segment begins at position {header.start_position}, but its name says another")
-        records, tail = read_records(data, body_start, header, end_position)
+        records, tail = read_records(data, body_start, header, end_position, applied_index)
     except Damaged as error:
         raise _damaged(path, error.offset_bytes, error.reason) from error
     except NewerFormat as error:
@@ -667,4 +722,10 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None) -> 
 
 
 def _damaged(path: str, offset_bytes: int, reason: str) -> StartupError:
-    return StartupError(f"{path} is damaged at offset {offset_bytes}: {reason}. {_ADVICE}", code="wal_damaged")
+    return _refusal(path, f"is damaged at offset {offset_bytes}: {reason}")
+
+
+def _refusal(segment_path: str, problem: str) -> StartupError:
+    advice = damage_advice(segment_path.rsplit("/", 2)[0])
+    message = f"{segment_path} {problem}. The log is not opened, because acknowledged writes may be missing. {advice}"
+    return StartupError(message, code="wal_damaged")

@@ -46,10 +46,14 @@ class NodeKey:
         if not files.exists(path):
             secret = chance.getrandbits(8 * KEY_BYTES).to_bytes(KEY_BYTES)
             files.replace(path, secret + NodeKey(secret).public)  # the public key also serves as a checksum
+        return NodeKey.read(files, path)
+
+    @staticmethod
+    def read(files: Files, path: str) -> NodeKey:
         stored = files.read(path)
         key = NodeKey(stored[:KEY_BYTES].ljust(KEY_BYTES))
         if stored[KEY_BYTES:] != key.public:
-            raise lost_key(path)
+            raise _lost_key(path)
         return key
 
     def introduce(self, identity: Identity, to: str) -> Identity:
@@ -61,11 +65,22 @@ class NodeKey:
         return Admission(number, self.public, self._private.sign(_admission(cluster_id, key, number)))
 
 
-def lost_key(path: str) -> StartupError:
-    return StartupError(
+class LostKey(StartupError):
+    """A node's key is damaged or missing. Unlike its state, it cannot be fetched from a peer."""
+
+
+def check_key(files: Files, path: str, credential: Credential | None) -> None:
+    """Raise `LostKey` if the key in `path` is damaged, or does not match the node's `credential`. Writes nothing."""
+    public = NodeKey.read(files, path).public if files.exists(path) else b""
+    if credential is not None and credential.key != public:
+        raise _lost_key(path)
+
+
+def _lost_key(path: str) -> LostKey:
+    return LostKey(
         f"{path} is damaged, or is not the key with which this node became a member: put the right file back, or "
-        "remove this node from the cluster and join it anew with an empty directory. For the last node of a cluster, "
-        "delete the file and run `kvstore recover`",
+        "replace this node (`kvstore leave`, then `kvstore join` with a new directory). If no majority of the nodes is "
+        "intact, move the file away and run `kvstore recover`",
         code="state_damaged",
     )
 

@@ -7,6 +7,7 @@ batch as its data, so they always agree with it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Protocol
 
@@ -39,7 +40,7 @@ class StateMachine(Protocol):
 
     @property
     def damage(self) -> str:
-        """The first damage that any operation has found in the machine's files; empty if there was none."""
+        """Why an operation could not read the machine's files; empty if none has failed since they last verified."""
 
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
         """Apply the entry after `applied_index`, atomically, and return its result.
@@ -64,6 +65,9 @@ class StateMachine(Protocol):
     def checkpoint(self, path: str) -> Checkpoint:
         """Flush, then write a consistent and durable copy into the new directory `path`, and `inspect` it. Runs
         in a thread, beside `apply`."""
+
+    def verify(self, scratch_path: str, is_cancelled: Callable[[], bool]) -> None:
+        """Read all files, and set or clear `damage`. Raises if they are damaged. Runs in a thread, beside `apply`."""
 
     def inspect(self, path: str) -> Checkpoint:
         """Read the whole checkpoint in `path`, and return its position. Raises if it is damaged. Runs in a thread."""

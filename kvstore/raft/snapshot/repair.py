@@ -1,4 +1,7 @@
-"""Replaces a damaged state with a snapshot from another voter, while the node takes no part in consensus.
+"""Replaces a damaged state with a snapshot from another voter.
+
+A node that can still apply entries keeps serving while it sends `SnapshotRequests`. One that cannot runs a `Repair`
+instead of consensus.
 
 Any voter can send the snapshot, because a state contains only committed entries. The repair therefore needs no leader
 and no majority. The snapshot must reach the first entry of this node's log, so that the log continues it.
@@ -14,6 +17,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from kvstore.protocol.alarms import damage_advice
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
@@ -28,6 +32,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.shortage import is_io_error
 from kvstore.system.timing.countdown import Countdown
 
 # A third damaged state is no accident, and each kept copy takes as much space as the store.
@@ -38,6 +43,44 @@ TURN_MIN_S, TURN_MAX_S = 2.0, 32.0
 # The time that a sender has to reconnect, which allows six attempts. It is short because no other peer may send until
 # then, and a sender that has crashed never resumes.
 RECONNECT_S = 8.0
+# While a serving node waits for a snapshot, its log may grow to this size, so that it still continues that snapshot.
+RETAINED_LOG_BYTES = 1024**3
+# After a lasting I/O error, a node tries its own files again this often. That leaves time to ask three peers.
+REOPEN_S = 10.0
+
+
+class SnapshotRequests:
+    """Asks the other voters in turn for a snapshot, and reminds all of them of the alarm."""
+
+    def __init__(self, roster: Roster, transport: Transport, receiver: SnapshotReceiver) -> None:
+        self._roster, self._transport, self._receiver = roster, transport, receiver
+        self._asked = self._sender = ""
+        self.reset_backoff()
+
+    def reset_backoff(self) -> None:
+        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
+
+    def send(self, now: float, min_index: int, *, wants_snapshot: bool) -> None:
+        """Send one round of requests. Call it every `TURN_MIN_S`."""
+        roster = self._roster
+        peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
+        peers, asked = list(filter(self._transport.connected, peers)), ""
+        if wants_snapshot and peers and now >= self._turn_ends_at and not self._receiver.is_active:
+            asked = self._asked = next((peer for peer in peers if peer > self._asked), peers[0])
+            self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
+        for peer in peers:  # the others only raise an alarm, because no state reaches that index
+            request = messages.SnapshotRequest(0, min_index if peer == asked else messages.NUMBER_MAX - 1)
+            self._transport.send(peer, messages.encode(request))
+
+    def check_offer(self, peer: str, checkpoint: Checkpoint, min_index: int) -> KvError | None:
+        """Return why the snapshot cannot replace the damaged state, or None."""
+        has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
+        if has_other_sender or checkpoint.index < min_index:
+            return Refused("this node cannot use this snapshot for its repair", code="snapshot_declined")
+        if peer not in self._roster.voters:
+            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
+        self._sender = peer
+        return None
 
 
 class Repair:
@@ -60,8 +103,17 @@ class Repair:
         saved = SavedMembers(files, data_dir).applied
         known = wal.member_entries, saved.members, (saved.term, saved.index), config.members
         members, at = newest_configuration(*known)
+        self._advice = damage_advice(data_dir)
+        if self._first_index == 1:
+            self._advice = f"The log has every entry: stop this node, move {data_dir}/state away, and start it again"
+        elif not config.listen_address or (at != (0, 0) and len(members.members) == 1):
+            self._advice = (
+                "This node has the only copy, and has discarded nothing: restore a backup. First keep the damaged "
+                f'directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in docs/operate/operations.md'
+            )
         if not members.voters - {config.name} or not config.listen_address:
-            raise _given_up(damage, "This node knows no other copy, and has discarded nothing: restore a backup")
+            raise _given_up(damage, self._advice)
+        proofs.check_key(files, f"{data_dir}/KEY", members.credential(config.name, wal.node_id))
         self._directory = StateDirectory(files, f"{data_dir}/state")
         if self._directory.completed_repairs() >= REPAIRS_MAX:
             raise _given_up(
@@ -69,8 +121,6 @@ class Repair:
                 f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
                 f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
             )
-        self._asked = self._sender = ""
-        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
         key = proofs.NodeKey.open(files, env.chance, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, at, *committed_configuration(*known))
@@ -79,19 +129,24 @@ class Repair:
         self._transport.on_refused = self._on_refused
         self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_S)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
+        self._requests = SnapshotRequests(roster, self._transport, self._receiver)
         self._asking = Countdown(env.scheduler.call_later)
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    async def run(self) -> None:
+    async def run(self, *, is_confirmed: bool) -> None:
         """Return when the state is replaced, which takes as long as no healthy voter can be reached.
+
+        After an I/O error it returns earlier, so that the caller can try the files again. Unless the damage
+        `is_confirmed`, the peers are only notified.
 
         Raises OSError, `StartupError`, and `CancelledError` after `cancel`.
         """
-        self._log.error("repairing the damaged state", reason=self.damage)
+        self._log.error("repairing the damaged state", reason=self.damage, is_confirmed=is_confirmed)
+        timeout_s = math.inf if not is_io_error(self.damage) else REOPEN_S if is_confirmed else 0
         try:
             await self._transport.start()
             self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
-            self._asking.start(TURN_MIN_S / 4, self._ask)
+            self._asking.start(TURN_MIN_S / 4, self._ask, is_confirmed, self._env.clock.monotonic() + timeout_s)
             await self._repaired
         finally:
             self._asking.stop()
@@ -102,18 +157,14 @@ class Repair:
     def cancel(self) -> None:
         self._repaired.cancel()
 
-    def _ask(self) -> None:
-        self._asking.start(TURN_MIN_S, self._ask)
-        self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", last_asked=self._asked)
-        now, roster = self._env.clock.monotonic(), self._roster
-        peers = [one for one in sorted(roster.voters) if roster.version_of(one, "") >= messages.REPAIR_VERSION]
-        peers, asked = list(filter(self._transport.connected, peers)), ""
-        if peers and now >= self._turn_ends_at and not self._receiver.is_active:
-            asked = self._asked = next((peer for peer in peers if peer > self._asked), peers[0])
-            self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
-        for peer in peers:  # the others only raise an alarm, because no state reaches that index
-            min_index = self._first_index if peer == asked else messages.NUMBER_MAX - 1
-            self._transport.send(peer, messages.encode(messages.SnapshotRequest(0, min_index)))
+    def _ask(self, is_confirmed: bool, deadline: float) -> None:
+        self._asking.start(TURN_MIN_S, self._ask, is_confirmed, deadline)
+        now = self._env.clock.monotonic()
+        self._requests.send(now, self._first_index, wants_snapshot=is_confirmed)
+        if now >= deadline and not self._receiver.is_active:
+            self._end(None)
+        else:
+            self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", if_none=self._advice)
 
     def _end(self, error: BaseException | None) -> None:
         if not self._repaired.done():
@@ -125,13 +176,10 @@ class Repair:
         return False
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
-        if self._repaired.done() or has_other_sender or checkpoint.index < self._first_index:
-            return Refused("this node cannot use this snapshot for its repair", code="snapshot_declined")
-        if peer not in self._roster.voters:
-            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
-        self._sender = peer
-        return messages.check_reachable(checkpoint, 0, self._env.clock.wall_ms())
+        if self._repaired.done():
+            return Refused("this node's repair has ended", code="snapshot_declined")
+        refusal = self._requests.check_offer(peer, checkpoint, self._first_index)
+        return refusal or messages.check_reachable(checkpoint, 0, self._env.clock.wall_ms())
 
     def snapshot_received(
         self, peer: str, checkpoint: Checkpoint, path: str, finish: Callable[[KvError | None], None]
@@ -162,7 +210,7 @@ class Repair:
             self._end(StartupError("this node was removed from the cluster", code="removed_from_cluster"))
 
     def peer_up(self, name: str) -> None:
-        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
+        self._requests.reset_backoff()
 
     def peer_down(self, name: str) -> None:
         """Do nothing, because `_ask` runs on a timer."""
@@ -174,5 +222,4 @@ class Repair:
 
 
 def _given_up(damage: str, advice: str) -> StartupError:
-    message = f'the data is damaged. {advice}. See "Damaged data" in docs/operate/operations.md. Details: {damage}'
-    return StartupError(message, code="state_damaged")
+    return StartupError(f"the data is damaged. {advice}. Details: {damage}", code="state_damaged")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -23,12 +24,14 @@ from kvstore.raft.snapshot.sender import Pace, Sending
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose, Transport
 from kvstore.system.env import Environment, Log
+from kvstore.system.timing.throttle import Throttle
 
 __all__ = ["SnapshotHandler", "Snapshots", "StateDirectory"]
 
 # Half of the throughput of a gigabit link or a modest disk, so that requests have the other half.
 BYTES_PER_S = 64 * 1024 * 1024
 
+T = TypeVar("T")
 Done = Callable[[KvError | None, Checkpoint | None], None]
 
 
@@ -75,8 +78,8 @@ class Snapshots:
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
-        self._receiver = SnapshotReceiver(env, lambda path: machine.inspect(path), directory, handler, log)
-        transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
+        self.receiver = SnapshotReceiver(env, lambda path: machine.inspect(path), directory, handler, log)
+        transport.accept_streams(Purpose.SNAPSHOT, self.receiver.accept)
 
     def send(self, peer: str, done: Done) -> None:
         """Take a checkpoint and send it to `peer`.
@@ -94,24 +97,32 @@ class Snapshots:
         copy.peers.add(peer)
         self._recipients[peer] = _Recipient(done, copy)
 
-    def verify(self) -> None:
-        """Take a checkpoint and remove it again, so that the machine finds any damage in its files."""
-        path = self._directory.new_checkpoint()
+    def run_in_background(
+        self, work: Callable[[str, Callable[[], bool]], T], done: Callable[[T, BaseException | None], None]
+    ) -> None:
+        """Run `work(scratch_path, is_cancelled)` in the thread that takes checkpoints, then `done` on the loop.
 
-        def work() -> None:
+        `work` must call `is_cancelled` often, which also throttles it unless a snapshot is waiting for the thread.
+        """
+        path, throttle = self._directory.new_checkpoint(), Throttle(self._env.clock.monotonic)
+
+        def is_cancelled() -> bool:
+            if not (self._is_stopped or self._recipients or self.receiver.is_active):
+                throttle.pause()
+            return self._is_stopped
+
+        def run() -> T:
             try:
-                self._machine.checkpoint(path)
+                return work(path, is_cancelled)
             finally:
                 self._env.files.remove_tree(path)
 
-        def done(_: None, error: BaseException | None) -> None:
+        def ended(result: T, error: BaseException | None) -> None:
             self._directory.release(path)
-            if error is None:
-                self._log.info("scrub has verified all files")
-            elif not self._is_stopped:
-                self._log.error("scrub failed", error=str(error))
+            if not self._is_stopped:
+                done(result, error)
 
-        self._worker.run(work, done)
+        self._worker.run(run, ended)
 
     @property
     def taking(self) -> bool:
@@ -121,7 +132,7 @@ class Snapshots:
     @property
     def is_active(self) -> bool:
         """Whether a snapshot is being written, sent, received or removed."""
-        return bool(self._recipients) or self._worker.is_busy or self._receiver.is_active
+        return bool(self._recipients) or self._worker.is_busy or self.receiver.is_active
 
     def offer_to(self, peer: str) -> Offer | None:
         """Return the snapshot that is on its way to a peer; None if there is none, or it is still being written."""
@@ -131,7 +142,7 @@ class Snapshots:
     @property
     def receiving_bytes(self) -> tuple[int, int]:
         """(received, total) of the snapshot that is arriving here; zeroes if there is none."""
-        return self._receiver.progress
+        return self.receiver.progress
 
     def statistics(self) -> dict[str, int]:
         """Return numbers for operators, by name."""
@@ -164,7 +175,7 @@ class Snapshots:
         """Stop sending and receiving. No `done` is called any more. Threads may still be working: see `finish`."""
         self._is_stopped = True
         self.cancel_all()
-        self._receiver.stop()
+        self.receiver.stop()
 
     async def finish(self) -> None:
         """Stop, and wait until no thread uses the state machine or its files."""
@@ -173,7 +184,7 @@ class Snapshots:
             self._all_finished = asyncio.Event()
             await self._all_finished.wait()
         await self._worker.finish()
-        await self._receiver.finish()
+        await self.receiver.finish()
 
     # --- taking -------------------------------------------------------------------------------------------------------
 

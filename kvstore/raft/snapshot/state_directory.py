@@ -3,15 +3,13 @@
     CURRENT         the name of the current state, with a checksum; replaced atomically and durably
     state-N         a state: the current one, or one that is being received
     checkpoint-N    a copy that is being sent to a peer
-    DAMAGED         says why the current state must not be opened, until `repair.py` has replaced it
-    repair          where the replacement arrives
-    damaged-N       the files of a damaged state, which stay until an operator deletes them
+    repair          where a replacement arrives while the state cannot be opened
+    damaged-N       the files of a state that was replaced. They keep the alarm on until an operator deletes them
+    damaged-files   a note about another file that was damaged and rewritten, with the same effect
 
 The pointer `CURRENT` is needed because a directory cannot be renamed over another that is not empty. A directory that
 is neither named by `CURRENT` nor in use is a leftover of a crash, and the next start removes it. So a received snapshot
 counts only when `switch` has returned.
-
-This module does not look into those directories.
 """
 
 from __future__ import annotations
@@ -28,6 +26,7 @@ _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
 _FIRST = "state-0"
 _STATE = re.compile(r"state-\d{1,15}")
+_DATA_FILE = re.compile(r"\d+\.\w+(?<!tmp)")  # a storage whose creation was interrupted has none
 _NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
@@ -40,7 +39,8 @@ class StateDirectory:
         self._current = ""
         self._in_use: set[str] = set()
         self._next = 0
-        self._uncertain = ""
+        self._retained = ""
+        self.has_quarantine = False  # as of the last call of `quarantined`
 
     def current(self) -> str:
         """Return the path of the current state. If there is no pointer yet, make it durably.
@@ -57,19 +57,23 @@ class StateDirectory:
             self._current = name
         return f"{self._directory}/{self._current}"
 
+    def peek(self) -> str:
+        """Like `current`, but write nothing."""
+        return f"{self._directory}/{self._read_pointer()}"
+
     def found(self) -> str:
-        """Return the path of the current state, or "" if there is none. Writes nothing. Raises what
-        `current` raises."""
-        path = f"{self._directory}/{self._read_pointer()}"
-        return path if self._files.list_dir(path) else ""
+        """Like `peek`, but return "" if the state has not been created yet."""
+        path = self.peek()
+        return path if any(map(_DATA_FILE.fullmatch, self._files.list_dir(path))) else ""
+
+    def pointer(self) -> tuple[str, bytes]:
+        """Return the path of the pointer, and what it must contain."""
+        return f"{self._directory}/{_POINTER}", _encode(self._current)
 
     def _read_pointer(self) -> str:
         """Return the name in the pointer, or the first name if there is no pointer. Raises
         `StartupError(state_damaged)`."""
         files, directory = self._files, self._directory
-        if files.exists(marker := f"{directory}/{_MARKER}"):
-            damage = files.read(marker).decode(errors="replace")
-            raise StartupError(f"{damage} (recorded in {marker})", code="state_damaged")
         pointer = f"{directory}/{_POINTER}"
         name = _FIRST
         if files.exists(pointer):
@@ -95,8 +99,13 @@ class StateDirectory:
 
     def release(self, path: str) -> None:
         """Note that a path from `new` or `new_checkpoint` is no longer in use. Anything there is a leftover now."""
-        if path != self._uncertain:
+        if path != self._retained:
             self._in_use.discard(path)
+
+    def retain(self, path: str) -> None:
+        """Keep a path until the next start, even if it is released."""
+        self._in_use.add(path)
+        self._retained = path
 
     def switch(self, path: str) -> None:
         """Make a path from `new` the current state, durably. Everything in it must be synced already.
@@ -109,10 +118,9 @@ class StateDirectory:
         assert _STATE.fullmatch(name), f"{path} did not come from new()"
         self._files.sync_dir(directory)
         # If this fails, the disk may name either state. Then both stay until the next start reads the name.
-        self._in_use.add(path)
-        self._uncertain = path
+        self.retain(path)
         self._point_to(name)
-        self._uncertain = ""
+        self._retained = ""
         self._in_use.discard(path)
 
     def leftovers(self) -> list[str]:
@@ -136,14 +144,18 @@ class StateDirectory:
         """Remove everything that a crash left behind. Call it at the start, before any path is in use."""
         self.remove_leftovers(self.leftovers())
 
-    def mark_damaged(self, damage: str) -> None:
-        """Record durably that the current state must not be opened again. Raises OSError."""
-        self._files.replace(f"{self._directory}/{_MARKER}", damage.encode())
+    def record_rewrite(self, damage: str) -> None:
+        """Record durably that a damaged file outside the state is being rewritten. Raises OSError."""
+        self.has_quarantine, folder = True, f"{self._directory}/{_QUARANTINE}files"
+        self._files.make_dirs(folder)
+        self._files.replace(f"{folder}/REWRITTEN", damage.encode())
+        self._files.sync_dir(self._directory)
 
     def quarantined(self) -> list[str]:
         """Return the paths of the damaged states that are kept for inspection."""
-        names = self._files.list_dir(self._directory)
-        return [f"{self._directory}/{name}" for name in names if name.startswith(_QUARANTINE)]
+        names = [name for name in self._files.list_dir(self._directory) if name.startswith(_QUARANTINE)]
+        self.has_quarantine = bool(names)
+        return [f"{self._directory}/{name}" for name in names]
 
     def completed_repairs(self) -> int:
         """Return how many of the kept states were replaced. A crash during a repair may leave a further folder."""
@@ -159,19 +171,19 @@ class StateDirectory:
     def replace_damaged(self, path: str, damage: str) -> str:
         """Make the synced checkpoint in `path` the state, and return where the damaged files are now. Raises OSError.
 
-        The marker is moved last, so that the repair is repeated after a crash at any earlier step.
+        The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
         files, directory, earlier = self._files, self._directory, self.quarantined()
         kept = next(one for number in count(1) if (one := f"{directory}/{_QUARANTINE}{number}") not in earlier)
-        self.mark_damaged(damage)
+        names = files.list_dir(directory)
+        replacement = next(name for number in count(1) if (name := f"state-{number}") not in names)
         files.make_dirs(kept)
+        files.rename(path, f"{directory}/{replacement}")
+        self.switch(f"{directory}/{replacement}")
         for name in files.list_dir(directory):
-            if name == _POINTER or _STATE.fullmatch(name):
+            if name != replacement and _STATE.fullmatch(name):
                 files.rename(f"{directory}/{name}", f"{kept}/{name}")
-        files.rename(path, f"{directory}/{_FIRST}")  # the current state if there is no pointer
-        files.sync_dir(directory)
-        files.rename(f"{directory}/{_MARKER}", f"{kept}/{_MARKER}")
-        files.sync_dir(kept)
+        files.replace(f"{kept}/{_MARKER}", damage.encode())
         files.sync_dir(directory)
         return kept
 

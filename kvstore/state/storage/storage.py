@@ -44,9 +44,10 @@ from kvstore.state.storage.tombstones import Marks, RecentDeletions
 from kvstore.state.storage.undo import Undo
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
+from kvstore.system.damage_note import read_damage_note, write_damage_note
 from kvstore.system.files.disk import complete_fsyncs
-from kvstore.system.manifest import check_manifest, missing_tables, single_table
-from kvstore.system.shortage import errno_in
+from kvstore.system.manifest import check_exists, check_manifest, single_table
+from kvstore.system.shortage import errno_in, is_io_error
 from kvstore.work import pace, paced_sorted
 
 
@@ -69,7 +70,8 @@ class Storage(Protocol):
     """Used from one thread. Only `flush` and `checkpoint` may run in another one, beside all but `close`."""
 
     damage: str
-    """Describes the first damage that was found in the files; empty if there was none."""
+    """Describes suspected damage in the files, or is empty. A failed read sets it, and the owner clears it once the
+    files verify. `flush` saves it."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
 
@@ -237,6 +239,7 @@ def _options(open_files_max: int) -> Options:
 
 def _open_to_read(path: str, open_files_max: int) -> Any:
     """Open a database to read. That holds the interpreter, so tables are opened only when they are needed."""
+    check_exists(path)
     check_manifest(path)
     options = Options(raw_mode=True)
     options.set_max_open_files(open_files_max)
@@ -402,6 +405,7 @@ class RocksStorage:
         "_edges",
         "_gaps",
         "_get",
+        "_is_read_only",
         "_marks",
         "_moment",
         "_path",
@@ -416,13 +420,15 @@ class RocksStorage:
     _db: Any  # the stub does not know raw mode, in which every key and value is bytes
 
     def __init__(self, path: str, read_only: bool = False, *, open_files_max: int = _OPEN_FILES_MAX) -> None:
-        self._path, self.damage = path, ""
+        self._path, self.damage, known_damage = path, "", ""
+        self._is_read_only = read_only
         try:
             if read_only:
                 self._db = _open_to_read(path, open_files_max)
             else:
                 check_manifest(path)
-                options = _options(open_files_max)
+                options, known_damage = _options(open_files_max), read_damage_note(path)
+                options.set_disable_auto_compactions(bool(known_damage))
                 # Without the family's name, rocksdict would open an existing database with the options that RocksDB has
                 # written beside it, and with a block cache of 8 MiB.
                 self._db = Rdict(path, options, {"default": options})
@@ -431,8 +437,9 @@ class RocksStorage:
             if "lock file" in text or "lock hold" in text:
                 whose = "this process itself" if "current process" in text else "another process"
                 raise StartupError(f"{path} is in use by {whose}", code="data_dir_in_use") from error
-            missing = "No such file" in text and "mkdir" not in text
-            if missing or any(status in text for status in ("Corruption", "Invalid argument", "Not implemented")):
+            is_unreadable = ("No such file" in text and "mkdir" not in text) or (read_only and is_io_error(text))
+            is_invalid = any(status in text for status in ("Corruption", "Invalid argument", "Not implemented"))
+            if (is_unreadable or is_invalid) and errno_in(text) == errno.EIO:
                 raise StartupError(f"the state in {path} is damaged: {text}", code="state_damaged") from error
             raise self._failed(f"opening {path}", error) from error
         # `mvcc.Records` caches records that are read by key. So the block cache is only for scans. To put a block there
@@ -452,7 +459,7 @@ class RocksStorage:
         stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
         self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored if key < _UNDO)
         self._undo: Undo | None = None
-        self._compactor = Compactor(self._db, _compact_options())
+        self._compactor = Compactor(self._db, _compact_options(), is_paused=bool(known_damage))
         for file in [] if read_only else self._db.live_files():
             if file["num_deletions"]:
                 work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
@@ -463,6 +470,7 @@ class RocksStorage:
             self.close()
             failure = self._failed("reading", error)
             raise (StartupError(self.damage, code="state_damaged") if self.damage else failure) from error
+        self.damage = self.damage or known_damage
 
     def _failed(self, what: str, error: Exception) -> StorageFailed:
         if not self.damage and _is_damage(error, is_read=what in ("reading", "scanning")):
@@ -773,12 +781,17 @@ class RocksStorage:
             if batch.deleted:
                 gaps.deleted(batch.deleted)
             inside = gaps.put(batch.written)
+        except Exception as error:
+            raise self._failed("writing", error) from error
+        try:
             if inside:
                 self._check_split(inside)
             if batch.deleted:
                 self._check_deleted(batch.deleted)
         except Exception as error:
-            raise self._failed("writing", error) from error
+            failure = self._failed("scanning", error)
+            if not self.damage:  # these scans are an optimisation, so a damaged neighbour must not fail the write
+                raise failure from error
 
     def _check_deleted(self, keys: list[bytes]) -> None:
         """Note the gaps at some of the deleted keys, and let the gaps below them grow."""
@@ -827,6 +840,10 @@ class RocksStorage:
 
     def flush(self) -> None:
         try:
+            # A compaction that reads a damaged block makes RocksDB reject all further writes.
+            if bool(damage := self.damage) != self._compactor.is_paused and not self._is_read_only:
+                write_damage_note(self._path, damage)
+                self._compactor.set_paused(bool(damage))
             self._db.flush(True)
             complete_fsyncs(self._path)  # the log that holds the same changes may be deleted next
         except Exception as error:
@@ -837,14 +854,7 @@ class RocksStorage:
         try:
             copy_database(self._path, path, _tables_of)
         except Exception as error:
-            # A compaction may remove a table at any time, but only after the database has stopped listing it.
-            missing = missing_tables(self._path, self._tables()) & self._tables()
-            if missing and not self.damage:
-                self.damage = f"the state in {self._path} is damaged: {min(missing)} is missing"
             raise self._failed(f"writing a checkpoint to {path}", error) from error
-
-    def _tables(self) -> set[str]:
-        return {file["name"].lstrip("/") for file in self._db.live_files()}
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         try:

@@ -61,6 +61,13 @@ def complete_fsyncs(directory: str) -> None:
         sync_directory(directory)  # this empties the whole cache of the drive
 
 
+def evict(path: str) -> None:
+    """Drop a file from the page cache, so that the next read comes from the disk. Does nothing on macOS."""
+    if hasattr(os, "posix_fadvise"):
+        with open(path, "rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def allocate(fd: int, size_bytes: int) -> None:
     """Let an open file grow to `size_bytes`, with zeroes. Raises ENOSPC if the disk has no room for that.
 

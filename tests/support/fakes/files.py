@@ -494,6 +494,9 @@ class FaultyFiles:
     def size(self, path: str) -> int:
         return self._inode(path).size_bytes
 
+    def read_uncached(self, path: str) -> bytes:
+        return self.read(path)
+
     def sync_dir(self, path: str) -> None:
         self._need_directory(path)
         self.step("sync_dir")

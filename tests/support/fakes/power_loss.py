@@ -197,6 +197,8 @@ class PowerLossFiles:
         with self.lock_all:
             return bytes(self._inode(path).content())
 
+    read_uncached = read
+
     def size(self, path: str) -> int:
         path = os.path.abspath(path)
         with self.lock_all:

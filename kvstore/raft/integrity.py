@@ -1,0 +1,125 @@
+"""Verifies the files of a running node, which keeps serving whatever the result is.
+
+Verification runs for each scrub, and after a read of the state has failed. It reads from the disk, not from a cache.
+
+- If the state verifies, the failure was transient, and its alarm ends.
+- If the state is damaged, `needs_replacement` is set, and the node asks for a snapshot (`snapshot/repair.py`).
+- The log and the small files are also in memory, so a damaged one is simply written again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from kvstore.protocol.alarms import STATE_DAMAGED
+from kvstore.protocol.errors import StartupError
+from kvstore.raft.flush import StateFlush
+from kvstore.raft.log.storage_failure import ROOM_BYTES, is_confirmed
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.fsm import StateMachine
+from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
+from kvstore.system.env import Environment, Log
+from kvstore.system.shortage import is_io_error, lacked_by
+
+# The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
+RETRY_MIN_S, RETRY_MAX_S = 1.0, 300.0
+
+
+class Integrity:
+    def __init__(
+        self,
+        env: Environment,
+        data_dir: str,
+        wal: Wal,
+        machine: StateMachine,
+        flush: StateFlush,
+        snapshots: Snapshots,
+        states: StateDirectory,
+        log: Log,
+    ) -> None:
+        """Raises OSError."""
+        self._env, self._data_dir, self._log = env, data_dir, log
+        self._wal, self._machine, self._flush, self._snapshots, self._states = wal, machine, flush, snapshots, states
+        paths = filter(env.files.exists, (f"{data_dir}/META", f"{data_dir}/KEY"))
+        self._identity_files = {path: env.files.read(path) for path in paths}
+        self.needs_replacement = self._is_running = False
+        self._failing_since = self._verify_at = math.inf
+
+    def step(self, now: float, *, is_syncing: bool) -> None:
+        """Start a verification if one is due, and rewrite a damaged log. Raises OSError."""
+        wal = self._wal
+        if not self._machine.damage:  # an ordinary snapshot may have replaced the state
+            self.needs_replacement = False
+        elif not self.needs_replacement:
+            self._verify_at = min(self._verify_at, now + self._backoff_s(now))
+        if now >= self._verify_at and not self._is_running:
+            self._verify()
+        if wal.damage and not is_syncing and self._env.files.space(self._data_dir)[0] > wal.size_bytes + ROOM_BYTES:
+            self._report_rewrite(wal.damage)
+            wal.rewrite()
+
+    def request(self) -> None:
+        """Verify all files at the next step, unless a verification is running."""
+        self._verify_at = -math.inf
+
+    def _verify(self) -> None:
+        self._is_running = True
+        verify_log, was_suspect = self._wal.start_verification(), bool(self._machine.damage)
+
+        def work(scratch_path: str, is_cancelled: Callable[[], bool]) -> tuple[str, str]:
+            log_damage = verify_log(is_cancelled)
+            try:
+                self._machine.verify(scratch_path, is_cancelled)
+            except (OSError, StartupError) as error:
+                if lacked_by(error):
+                    raise
+                return log_damage, str(error)
+            return log_damage, ""
+
+        def done(damage: tuple[str, str], error: BaseException | None) -> None:
+            # A flush records the result with the state. It also reveals a storage that has to be reopened.
+            self._flush.is_wanted |= was_suspect or bool(self._machine.damage)
+            self._is_running = False
+            if error is None:
+                self._verified(*damage)
+            else:
+                self._failed(str(error), retry=True)
+
+        self._snapshots.run_in_background(work, done)
+
+    def _verified(self, log_damage: str, state_damage: str) -> None:
+        failing_s = self._env.clock.monotonic() - self._failing_since
+        self.needs_replacement = is_confirmed(state_damage, failing_s)
+        if is_confirmed(log_damage, failing_s):
+            self._wal.damage = log_damage
+        errors = [damage for damage in (log_damage, state_damage) if damage]
+        try:
+            self._restore_small_files()
+        except OSError as error:
+            errors.append(str(error))
+        if errors:
+            self._failed("; ".join(errors), retry=any(map(is_io_error, errors)))
+        else:
+            self._failing_since = self._verify_at = math.inf
+            self._log.info("scrub has verified all files")
+
+    def _failed(self, error: str, *, retry: bool) -> None:
+        self._log.error("scrub failed", error=error)
+        now = self._env.clock.monotonic()
+        self._failing_since = min(self._failing_since, now) if retry else math.inf
+        self._verify_at = now + self._backoff_s(now) if retry else math.inf
+
+    def _backoff_s(self, now: float) -> float:
+        return min(max(RETRY_MIN_S, now - self._failing_since), RETRY_MAX_S)
+
+    def _restore_small_files(self) -> None:
+        files = self._env.files
+        for path, content in (*self._identity_files.items(), self._states.pointer()):
+            if not files.exists(path) or files.read_uncached(path) != content:
+                self._report_rewrite(f"{path} was damaged or missing")
+                files.replace(path, content)
+
+    def _report_rewrite(self, damage: str) -> None:
+        self._log.error("rewriting a damaged file", alarm=STATE_DAMAGED, reason=damage)
+        self._states.record_rewrite(damage)

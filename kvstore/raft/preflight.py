@@ -1,0 +1,41 @@
+"""Checks a data directory before anything in it is opened for writing.
+
+Opening for writing is destructive. For example, RocksDB takes a damaged manifest for a torn write, and deletes the
+tables that it no longer lists. Only the log can tell that the remaining state is too old.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from typing import TypeVar
+
+from kvstore.protocol.errors import StartupError
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.fsm import StateMachine
+from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.system.env import Files
+
+M = TypeVar("M", bound=StateMachine)
+
+
+@contextmanager
+def checked(files: Files, data_dir: str, open_read_only: Callable[[str], M]) -> Iterator[tuple[Wal, M | None]]:
+    """Yield the log and the state, both read-only, if a node can start with them. Raises `StartupError` and OSError.
+
+    The state is None if it has not been created yet, which is valid while the log starts at the first entry.
+    """
+    states = StateDirectory(files, f"{data_dir}/state")
+    path, machine = states.peek(), None
+    with ExitStack() as stack:
+        try:
+            machine = stack.enter_context(closing(open_read_only(path)))
+        except StartupError:
+            if states.found():
+                raise
+        applied_index = machine.applied_index if machine else 0
+        wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=applied_index, read_only=True)
+        wal.check_continues(applied_index)
+        if wal.damage and machine:
+            machine.inspect(path)  # the state is now the only local copy of the damaged entry
+        yield wal, machine
