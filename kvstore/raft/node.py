@@ -39,7 +39,7 @@ from kvstore.raft.guard import Guard
 from kvstore.raft.integrity import Integrity
 from kvstore.raft.lag import Lag
 from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged, StorageFailure
-from kvstore.raft.log.sync import LogSync
+from kvstore.raft.log.sync import VERY_SLOW_S, LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.changes import Changes
@@ -363,6 +363,7 @@ class RaftNode:
     def _alarms(self) -> tuple[str, ...]:
         now, sync = self._env.clock.monotonic(), self._sync
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
+        was_stalled |= self._stalls.update_alarm(now, sync.typical_s, sync.ended_at)
         is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
         return own + (f"{STATE_DAMAGED}:{self.config.name}",) * self._reports_damage() + self._replicas.alarms
@@ -558,12 +559,15 @@ class RaftNode:
                 self._identify_due = not self._changes.identify(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
+            if self._leads and self._sync.typical_s > VERY_SLOW_S:
+                self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
         """React to stalls, twice for each heartbeat. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
         self._elections.sync_s = sync.usual_s
+        self._stalls.update_alarm(now, sync.typical_s, sync.ended_at)
         if now - sync.slow_at > SYNC_HANG_S and now - sync.began_at < SYNC_STALL_S and flush_delay < 1:
             self._patience = 1
         if now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
@@ -572,11 +576,11 @@ class RaftNode:
             held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
             self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, held))
             others = (self._members.voters & self.alive()) - {self.config.name}
-            fastest = max(map(self.match_index, others), default=0)
-            log_delay = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, fastest)
-            if max(log_delay, flush_delay) > self._patience and others and self.accepting:
+            held = {peer: self.match_index(peer) for peer in others}
+            log_delay, faster = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, held, sync.typical_s)
+            if (faster or max(log_delay, flush_delay) > self._patience) and others and self.accepting:
                 self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
-                self.transfer("", self._stepped_aside)
+                self.transfer(faster, self._stepped_aside)
         return self._failure is None
 
     def _stepped_aside(self, error: KvError | None) -> None:
@@ -726,7 +730,8 @@ class RaftNode:
 
     def _on_role_change(self, now: float) -> None:
         self._log.info("leads" if self._leads else "follows", term=self._engine.term)
-        self._guard.lag, self._stalls = Lag(), Stalls()
+        self._guard.lag = Lag()
+        self._stalls.role_changed()
         if not self._leads:
             self._elections.postpone(now)
             self._proposals.end("leadership was lost before the outcome was known")

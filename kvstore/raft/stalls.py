@@ -2,7 +2,8 @@
 
 A slow sync runs in a thread, so a leader whose disk hangs keeps sending heartbeats while nothing commits. It must
 step aside, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares
-itself with the fastest other voter, which writes the same entries at the same time.
+itself with the other voters, which write the same entries at the same time. One very long sync is enough evidence.
+Shorter ones count only if the same voter is persistently far faster.
 
 Slow disks vary, so a peer may be faster by luck. A node that leads again before its disk has recovered therefore waits
 twice as long as before: its `patience`. This ends a series of useless transfers after a few rounds.
@@ -16,8 +17,14 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from kvstore.raft.log.sync import VERY_SLOW_S
+
 # A busy disk can take a few hundred milliseconds. After this time, and a transfer, writes resume within two seconds.
 SYNC_STALL_S = 1.0
+# Syncs above `VERY_SLOW_S` must persist for `PERSISTENT_S`. Each counts for at most `STEP_S`, so several are needed.
+PERSISTENT_S, STEP_S = 3.0, 0.4
+# A disk counts as slow for this long without new evidence. The alert fires after one minute.
+REMEMBER_S = 300.0
 # An entry that arrives during a sync waits for two syncs. The other factor of two is a margin for equally slow disks.
 SLOWER_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
@@ -30,34 +37,64 @@ FOLLOWER_STALL_S = 5.0
 
 
 class _Unsynced(Struct):
-    """An entry that the leader has not synced. `peer_s` is how long the fastest other voter needed for it."""
+    """An entry that the leader has not synced. `peer_s` is how long each other voter needed for it."""
 
     index: int
     appended_at: float
-    peer_s: float = math.inf
+    peer_s: dict[str, float]
 
 
 class Stalls:
-    """The progress of one leader and its followers. Call both methods about once for each heartbeat."""
+    """The progress of a node's disk and, while it leads, of its followers. Update it at least once per heartbeat."""
 
     def __init__(self) -> None:
+        self._slow_at, self._acceptable_s = -math.inf, math.inf  # when the disk was last too slow, and by which limit
+        self._required_s = PERSISTENT_S  # doubles with each transfer, in case the slowness follows the leadership
+        self.role_changed()
+
+    def role_changed(self) -> None:
+        self._compared_at = -math.inf
+        self._faster_for_s: dict[str, float] = {}  # by voter: for how long it has been far faster
         self._unsynced: deque[_Unsynced] = deque()  # at most one for each unsynced entry
         self._progress: dict[str, tuple[int, float]] = {}  # by peer: its last index, and since when it has stood there
 
-    def leader_delay(self, now: float, last_index: int, durable_index: int, peer_index: int) -> float:
-        """Return how long the leader's log has taken, as a multiple of what is acceptable beside another voter's log,
-        which is durable up to `peer_index`."""
-        unsynced = self._unsynced
+    def leader_delay(
+        self, now: float, last_index: int, durable_index: int, held: Mapping[str, int], sync_s: float
+    ) -> tuple[float, str]:
+        """Return how long the leader's log has taken, as a multiple of what is acceptable, and a voter that is
+        persistently far faster than the leader's typical `sync_s`, or "". `held` maps voters to their last index."""
+        unsynced, delay, faster = self._unsynced, 0.0, ""
+        if sync_s <= VERY_SLOW_S:
+            self._faster_for_s.clear()
+        elif unsynced and unsynced[0].index <= durable_index:
+            step_s, self._compared_at = min(STEP_S, now - self._compared_at), now
+            for peer in sorted(held):
+                limit_s = max(VERY_SLOW_S, SLOWER_MAX * unsynced[0].peer_s.get(peer, math.inf))
+                before_s = self._faster_for_s.get(peer, 0.0)
+                self._faster_for_s[peer] = before_s + step_s if sync_s > limit_s else before_s / 2
+                if self._faster_for_s[peer] > self._required_s:
+                    faster, self._slow_at, self._acceptable_s = peer, now, limit_s
+                    self._required_s *= 2
         while unsynced and unsynced[0].index <= durable_index:
             unsynced.popleft()
         if last_index > (unsynced[-1].index if unsynced else durable_index):
-            unsynced.append(_Unsynced(last_index, now))
+            unsynced.append(_Unsynced(last_index, now, {}))
         for entry in unsynced:
-            if entry.index <= peer_index:
-                entry.peer_s = min(entry.peer_s, now - entry.appended_at)
-        return max(
-            ((now - one.appended_at) / max(SYNC_STALL_S, SLOWER_MAX * one.peer_s) for one in unsynced), default=0
-        )
+            age_s = now - entry.appended_at
+            entry.peer_s = {peer: age_s for peer in held if held[peer] >= entry.index} | entry.peer_s
+            limit_s = max(SYNC_STALL_S, SLOWER_MAX * min(entry.peer_s.values(), default=math.inf))
+            delay = max(delay, age_s / limit_s)
+            if age_s > limit_s:
+                self._slow_at, self._acceptable_s = now, limit_s / 2  # the entry may have waited for two syncs
+        return delay, faster
+
+    def update_alarm(self, now: float, sync_s: float, synced_at: float) -> bool:
+        """Return whether a disk that was too slow for a leader is still slow. Each slow sync extends the alarm."""
+        if now - self._slow_at > REMEMBER_S:
+            self._acceptable_s, self._required_s = math.inf, PERSISTENT_S
+        if is_slow := sync_s > self._acceptable_s:
+            self._slow_at = max(self._slow_at, synced_at)
+        return is_slow
 
     def stalled_followers(self, now: float, commit_index: int, held: Mapping[str, int]) -> list[str]:
         """Return the followers that lack committed entries and do not catch up. `held` has the last index of each."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable
 
 from kvstore.raft.log.wal import Wal
@@ -43,6 +44,8 @@ class LogSync:
     - `last_s`: the duration of the last sync.
     - `slow_at`: when the last sync ended that took longer than `BLOCKING_S`.
     - `usual_s`: the shorter of the last two durations, which ignores a single hang.
+    - `typical_s`: the median of the last five durations, excluding waits for a CPU.
+    - `ended_at`: when the last sync in a thread ended.
     """
 
     __slots__ = (
@@ -50,6 +53,7 @@ class LogSync:
         "_env",
         "_failed",
         "_is_disk_busy",
+        "_recent_s",
         "_running",
         "_slowness",
         "_synced",
@@ -57,8 +61,10 @@ class LogSync:
         "_times",
         "_wal",
         "began_at",
+        "ended_at",
         "last_s",
         "slow_at",
+        "typical_s",
         "usual_s",
     )
 
@@ -81,7 +87,8 @@ class LogSync:
         self._running = False
         self._slowness = 0
         self.began_at, self.slow_at = math.inf, -math.inf
-        self.last_s = self.usual_s = 0.0
+        self.last_s = self.usual_s = self.typical_s = self.ended_at = 0.0
+        self._recent_s = deque([0.0] * 5, maxlen=5)
         self._done: asyncio.Event | None = None
 
     def run(self) -> bool:
@@ -118,6 +125,8 @@ class LogSync:
     def _judge(self, took_s: float, disk_s: float) -> None:
         self._times.observe(took_s)
         self.usual_s, self.last_s = min(self.last_s, took_s), took_s
+        self._recent_s.append(disk_s)
+        self.typical_s = sorted(self._recent_s)[2]
         if took_s > BLOCKING_S:
             self.slow_at = self._env.clock.monotonic()
         if disk_s > SLOW_S:
@@ -142,6 +151,7 @@ class LogSync:
             self._failed(error)
             return
         self._wal.finish_sync()
+        self.ended_at = self._env.clock.monotonic()
         self._judge(*took)
         self._synced()
 

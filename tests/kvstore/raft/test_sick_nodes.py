@@ -26,13 +26,14 @@ class Threads:
         self._time = time
         self.call_soon, self.call_later = time.call_soon, time.call_later
         self.seconds = self.flush_s = 0.0
+        self.cpu_wait_s = 0.0  # the part of `seconds` spent waiting for a CPU
         self.jitter_s: Callable[[], float] = lambda: 0.0
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
         is_sync = isinstance(result, tuple)  # it returns its duration
         took_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
-        self._time.call_later(took_s, done, (took_s, took_s) if is_sync else result, None)
+        self._time.call_later(took_s, done, (took_s, took_s - self.cpu_wait_s) if is_sync else result, None)
 
 
 class SickCluster(Cluster):
@@ -68,6 +69,15 @@ class SickCluster(Cluster):
 
         return self.until(has_committed, within_s)
 
+    def keep_writing(self, for_s: float, pause_s: float = 0.0, *, is_sequential: bool = True) -> None:
+        end = self.time.monotonic() + for_s
+        while self.time.monotonic() < end:
+            if is_sequential:
+                self.write(within_s=10.0)
+            elif self.leader is not None:
+                self.propose(self.leader, "write")
+            self.time.advance(pause_s)
+
     def alarms(self) -> set[str]:
         return {alarm for node in self.nodes.values() for alarm in node.status().alarms}
 
@@ -85,6 +95,68 @@ def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) ->
         cluster.write(within_s=0.1)
         cluster.time.advance(0.2)
     assert cluster.leader.term == term
+
+
+@pytest.mark.parametrize(("voters", "slow"), [("abc", "a"), ("abc", "ab"), ("abcde", "ab")])
+@pytest.mark.parametrize("sync_s", [0.1, 0.25, 0.4, 0.8])
+@pytest.mark.parametrize(("pause_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
+def test_a_persistently_slow_leader_hands_over_once(
+    voters: str, slow: str, sync_s: float, pause_s: float, is_sequential: bool
+) -> None:
+    cluster = SickCluster(voters)
+    term = cluster.leader.term
+    for name, threads in cluster.threads.items():
+        threads.seconds = sync_s if name in slow else 0.003
+    cluster.keep_writing(max(4.0, 12 * (sync_s + pause_s)), pause_s, is_sequential=is_sequential)
+    assert cluster.leader.config.name not in slow
+    cluster.keep_writing(10.0, 0.3)
+    assert (cluster.leader.term, cluster.alarms()) == (term + 1, {"disk_stalled:a"})
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_the_alarm_lasts_until_the_disk_recovers_or_is_idle_for_long(recovers: bool) -> None:
+    cluster = SickCluster()
+    for name, threads in cluster.threads.items():
+        threads.seconds = 0.4 if name == "a" else 0.06
+    cluster.keep_writing(6.0)
+    for _ in range(4):
+        cluster.keep_writing(1.0, pause_s=90.0)
+        assert cluster.alarms() == {"disk_stalled:a"}
+    if recovers:
+        cluster.threads["a"].seconds = 0.06
+        cluster.keep_writing(1.0)
+    else:
+        cluster.time.advance(220.0)
+    assert not cluster.alarms()
+
+
+@pytest.mark.parametrize("voters", ["a", "abc", "abcde"])
+@pytest.mark.parametrize("cause", ["equal disks", "varying disks", "hiccups", "CPU starvation"])
+def test_other_causes_of_slow_syncs_change_nothing(voters: str, cause: str) -> None:
+    cluster = SickCluster(voters)
+    term, own = cluster.leader.term, cluster.threads["a"]
+    for threads in cluster.threads.values():
+        if cause == "equal disks":
+            threads.seconds = 0.4
+        elif cause == "varying disks":
+            threads.jitter_s = lambda: min(0.45, cluster.chance.expovariate(5))
+    if cause == "CPU starvation":
+        own.seconds = own.cpu_wait_s = 0.4
+    for second in range(100):
+        if cause == "hiccups":
+            own.seconds = 0.4 if second % 5 < 2 else 0.0
+        cluster.keep_writing(1.0, 0.1, is_sequential=second < 50)
+        assert (cluster.leader.term, cluster.alarms()) == (term, set())
+
+
+def test_transfers_become_rare_if_the_slowness_follows_the_leadership() -> None:
+    cluster = SickCluster()
+    term = cluster.leader.term
+    for _ in range(600):
+        for name, threads in cluster.threads.items():
+            threads.seconds = 0.4 if cluster.nodes[name].is_leader else 0.0
+        cluster.write(within_s=2.0)
+    assert term < cluster.leader.term <= term + 3 * 5  # after 3, 6, 12, 24 and 48 s
 
 
 def test_a_node_whose_sync_hangs_leaves_consensus_and_the_leader_names_it() -> None:
