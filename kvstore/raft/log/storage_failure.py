@@ -41,8 +41,8 @@ class StorageFailure(Unavailable):
             message = f"this node lacks {self.lacks} and takes no writes: {error}. Free some, and it goes on by itself"
         else:
             message = (
-                f"this node's disk failed and it takes no writes: {error}. Replace the disk if it is broken. The "
-                "node rejoins by itself when the disk works again"
+                f"this node's disk failed and it takes no writes: {error}. It rejoins by itself when the disk works "
+                "again. If the disk is broken, replace it and restart the node"
             )
         super().__init__(message)
 
@@ -80,7 +80,6 @@ def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> Non
         probe = files.open(path, create=True)
         stack.callback(files.remove, path)
         stack.callback(probe.close)
-        probe.write_at(0, [b"probe"])
         probe.sync()
         if room_bytes:
             if files.space(path)[0] < room_bytes:

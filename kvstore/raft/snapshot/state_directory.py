@@ -26,7 +26,8 @@ _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
 _FIRST = "state-0"
 _STATE = re.compile(r"state-\d{1,15}")
-_DATA_FILE = re.compile(r"\d+\.\w+(?<!tmp)")  # a storage whose creation was interrupted has none
+# All that exists of a state whose creation was interrupted.
+_WITHOUT_DATA = re.compile(r"LOCK|LOG.*|IDENTITY|MANIFEST-0*1|rocksdict-config\.json|.*tmp")
 _NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
@@ -64,7 +65,7 @@ class StateDirectory:
     def found(self) -> str:
         """Like `peek`, but return "" if the state has not been created yet."""
         path = self.peek()
-        return path if any(map(_DATA_FILE.fullmatch, self._files.list_dir(path))) else ""
+        return "" if all(map(_WITHOUT_DATA.fullmatch, self._files.list_dir(path))) else path
 
     def pointer(self) -> tuple[str, bytes]:
         """Return the path of the pointer, and what it must contain."""

@@ -21,8 +21,12 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
 SMALL_LOG = "tests.cluster.programs.small_limits"
-KEY, VALUE = b"record 0 5", b"the value whose bit flips"  # among the others, in a block that no start reads
+KEY, VALUE = b"record 0 5", b"value of record 0 5."  # among the others, in a block that no start reads
 REFUSED_TO_START = 5
+
+
+def value_of(key: bytes) -> bytes:
+    return VALUE if key == KEY else (b"value of %s." % key).ljust(1000)
 
 
 async def fill(cluster: Cluster) -> None:
@@ -30,7 +34,7 @@ async def fill(cluster: Cluster) -> None:
     async with cluster.client() as client:
         for batch in range(4):
             keys = [b"record %d %d" % (batch, number) for number in range(160)]
-            await client.txn(success=[kvstore.Put(key, VALUE if key == KEY else bytes(1000)) for key in keys])
+            await client.txn(success=[kvstore.Put(key, value_of(key)) for key in keys])
         await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
     await cluster.converged()
 
@@ -45,14 +49,18 @@ def state_of(cluster: Cluster, name: str) -> Path:
     return directory / (directory / "CURRENT").read_text().split()[0]
 
 
-def flip(cluster: Cluster, name: str) -> None:
-    """Flip one bit of `VALUE` in a table file, in place."""
-    for table in state_of(cluster, name).glob("*.sst"):
-        if (offset := table.read_bytes().find(VALUE)) >= 0:
-            with table.open("r+b") as file:
-                os.pwrite(file.fileno(), bytes([VALUE[0] ^ 1]), offset)
+def flip(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "state/state-*/*.sst") -> None:
+    """Flip one bit of `value`, in place."""
+    for path in cluster.nodes[name].data_dir.glob(pattern):
+        if (offset := path.read_bytes().find(value)) >= 0:
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), bytes([value[0] ^ 1]), offset)
             return
-    raise AssertionError("no table contains the value")
+    raise AssertionError("no file contains the value")
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 async def alarm(cluster: Cluster, name: str, expected: str) -> None:
@@ -83,6 +91,7 @@ async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path
         async with kvstore.connect(cluster.nodes["n1"].client_address, timeout_s=PATIENCE_S) as client:
             await client.status()  # it learns of the other members
             assert (await client.get(KEY)).value == VALUE
+        await asyncio.to_thread(cluster.nodes["n1"].wait_for_log, "the node takes part again")
         await alarm(cluster, "n1", "state_damaged:n1")
         await cluster.converged()
         assert (await cluster.status("n1")).node_id == before.node_id
@@ -167,7 +176,7 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
 
             async def is_repairing() -> bool:
                 await client.put(b"a scrub begins with an entry", b"")
-                return node.has_logged("repairing")
+                return node.has_logged("scrub failed")
 
             await until(is_repairing, PATIENCE_S, "n3 finds the damage")
             cluster.pause("n3")
@@ -184,7 +193,7 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
         await refuses_the_thief()
 
 
-async def test_a_scrub_finds_latent_damage_and_the_node_gives_up_when_it_recurs(tmp_path: Path) -> None:
+async def test_a_scrub_finds_latent_damage_and_repairs_stop_when_it_recurs(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
         node = cluster.nodes["n3"]
@@ -192,9 +201,8 @@ async def test_a_scrub_finds_latent_damage_and_the_node_gives_up_when_it_recurs(
             flip(cluster, "n3")
             await asyncio.to_thread(node.wait_for_log, "the node takes part again", repairs)
         flip(cluster, "n3")
-        assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
-        assert "The damage recurs after 2 repairs" in node.log()
-        await alarm(cluster, await cluster.leader(), "follower_stalled:n3")
+        await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
+        await alarm(cluster, "n3", "state_damaged:n3")
         assert not any("replicas differ" in one.log() for one in cluster.nodes.values())
 
 
@@ -215,20 +223,92 @@ async def test_replicas_that_merely_differ_raise_an_alarm_and_are_left_alone(tmp
         assert not any(node.has_logged("repairing") for node in cluster.nodes.values())
 
 
-async def test_the_only_copy_is_kept_and_its_owner_is_told_to_restore(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
+async def test_a_refused_start_leaves_every_file_unchanged(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster:
         await fill(cluster)
-        node, state = cluster.nodes["n1"], state_of(cluster, "n1")
-        flip(cluster, "n1")
-        tables = {table: table.read_bytes() for table in state.glob("*.sst")}
-        for starts in (1, 2):
-            assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
-            assert node.log().count("has discarded nothing: restore a backup") == starts
+        node = cluster.nodes["n1"]
+        cluster.stop("n1")
+        (manifest,) = state_of(cluster, "n1").glob("MANIFEST-*")
+        intact, offset = manifest.read_bytes(), 0
+        while (length := int.from_bytes(intact[offset + 4 : offset + 6], "little")) < 60:  # until it lists a table
+            offset += 7 + length
+        for damaged in (intact[:offset], intact[: offset + 5] + b"\x40" + intact[offset + 6 :]):
+            manifest.write_bytes(damaged)
+            before = contents(node.data_dir)
             cluster.start("n1")
+            assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
+            assert contents(node.data_dir) == before
+        assert f"restore a backup. First keep the damaged directory with `mv {node.data_dir} " in node.log()
+
+
+async def test_a_node_that_cannot_know_its_peers_does_not_claim_to_have_the_only_copy(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
+        await fill(cluster)
+        node = cluster.nodes["n1"]
+        cluster.kill("n1")
+        cluster.knowing.add("n1")
+        (node.data_dir / "MEMBERS").write_bytes(b"damaged")
+        (state_of(cluster, "n1") / "CURRENT").write_bytes(b"damaged")
+        cluster.start("n1")
         assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
-        code, _, error = await run_command("recover", str(node.data_dir), "--name", "n1", "--yes")
-        assert (code, "[state_damaged]" in error) == (REFUSED_TO_START, True), error
-        assert {table: table.read_bytes() for table in tables} == tables
+        assert "Use a backup only if no node is intact" in node.log()
+        assert "restore a backup" not in node.log()
+
+
+async def test_three_nodes_with_different_damaged_records_serve_all_records(tmp_path: Path) -> None:
+    keys = {"n1": b"record 0 50", "n2": b"record 1 50", "n3": b"record 2 50"}
+    async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
+        await fill(cluster)
+        cluster.kill_all()
+        cluster.arguments += ("--scrub-interval", "1")
+        for name, key in keys.items():
+            flip(cluster, name, value_of(key))
+            cluster.start(name)
+        for name in keys:
+            await alarm(cluster, name, f"state_damaged:{name}")
+        async with cluster.client() as client:
+            with pytest.raises(kvstore.Refused, match="cannot read all records"):
+                await client.backup(tmp_path / "backup")
+            await client.put(b"new", b"")
+            for key in keys.values():
+                assert (await client.get(key)).value == value_of(key)
+                assert (await client.get(key, level="local")).value == value_of(key)
+        assert not list(tmp_path.rglob("damaged-*"))
+
+
+async def test_a_single_node_serves_with_a_lasting_alarm_if_a_deleted_record_is_damaged(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client() as client:
+        await fill(cluster)
+        await client.txn(success=[kvstore.Delete(b"record 0 %d" % number) for number in range(160)])
+        cluster.stop("n1")
+        flip(cluster, "n1")
+        for interval in ("1", "0"):
+            cluster.arguments = ("--scrub-interval", interval)
+            cluster.start("n1")
+            await alarm(cluster, "n1", "state_damaged:n1")
+            for _ in range(10):  # enough flushes for a compaction, which would read the damaged block
+                await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(160)))
+            assert (await client.get(b"record 2 50")).value == value_of(b"record 2 50")
+            assert cluster.stop("n1") == 0
+
+
+@pytest.mark.parametrize("found_by", ["start", "scrub"])
+async def test_all_nodes_restart_despite_a_damaged_applied_log_entry_on_each(tmp_path: Path, found_by: str) -> None:
+    arguments = ("--scrub-interval", "1" if found_by == "scrub" else "0")
+    async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments) as cluster, cluster.client() as client:
+        for name in (*cluster.nodes, "last"):
+            await client.put(name.encode(), value_of(name.encode()))
+        await cluster.converged()
+        for name in cluster.nodes:
+            flip(cluster, name, value_of(name.encode()), "wal/*.wal")
+        for name in cluster.nodes if found_by == "scrub" else ():
+            await alarm(cluster, name, f"state_damaged:{name}")
+        for action in (cluster.stop, cluster.start):
+            for name in cluster.nodes:
+                action(name)
+        for name in cluster.nodes:
+            await alarm(cluster, name, f"state_damaged:{name}")
+            assert (await client.get(name.encode())).value == value_of(name.encode())
 
 
 async def test_a_truncated_log_is_refused_so_that_no_acknowledged_write_is_lost(tmp_path: Path) -> None:
@@ -253,21 +333,21 @@ async def test_a_truncated_log_is_refused_so_that_no_acknowledged_write_is_lost(
             assert (await client.range(prefix=b"record ", count_only=True)).count == 30
 
 
-@pytest.mark.parametrize("signal_during", ["start", "run"])
-async def test_a_node_that_waits_for_its_repair_says_so_and_can_be_stopped(tmp_path: Path, signal_during: str) -> None:
+@pytest.mark.parametrize("can_open", [False, True])
+async def test_a_node_that_waits_for_its_repair_says_so_and_can_be_stopped(tmp_path: Path, can_open: bool) -> None:
     async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.stop("n1")
         cluster.kill("n2")
-        flip(cluster, "n1") if signal_during == "run" else next(state_of(cluster, "n1").glob("*.sst")).unlink()
+        flip(cluster, "n1") if can_open else next(state_of(cluster, "n1").glob("*.sst")).unlink()
         cluster.start("n1")
         await asyncio.to_thread(node.wait_for_port, int(node.client_address.rpartition(":")[2]))
         async with kvstore.connect(node.client_address, timeout_s=1.0) as client:
-            while not node.has_logged("waiting for a snapshot"):
+            while not node.has_logged("scrub failed" if can_open else "waiting for a snapshot"):
                 with pytest.raises(kvstore.Unavailable):
                     await client.get(KEY, level="local")
-            with pytest.raises(kvstore.Unavailable, match=r"has stopped serving: the state in .* is damaged"):
+            with pytest.raises(kvstore.Unavailable, match="cannot read" if can_open else "has stopped serving"):
                 await client.get(KEY, level="local")
         assert await node.terminate() == 0
         assert not list(node.data_dir.glob("state/damaged-*"))

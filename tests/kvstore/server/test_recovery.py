@@ -45,7 +45,7 @@ def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) ->
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])
-def test_all_other_failures_need_an_operator(error: Exception) -> None:
+def test_other_failures_are_not_shortages(error: Exception) -> None:
     assert not lacked_by(error)
     assert not StorageFailure(error).lacks
     assert "restart the node" in StorageFailure(error).message

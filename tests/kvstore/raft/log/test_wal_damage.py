@@ -71,6 +71,15 @@ def overwrite(image: dict[str, bytes], path: str, offset: int, content: bytes) -
     return FaultyFiles.of_image(image | {path: data[:offset] + content + data[offset + len(content) :]})
 
 
+def end_of_records(image: dict[str, bytes], path: str) -> int:
+    """Return where a segment's records end. The mark after them is read only if the next segment is missing."""
+    if path == max(image):
+        return len(image[path].rstrip(b"\0"))
+    header, body_start = decode_segment_header(image[path])
+    following, _ = decode_segment_header(image[min(other for other in image if other > path)])
+    return body_start + following.start_position - header.start_position
+
+
 # --- torn writes ------------------------------------------------------------------------------------------------------
 
 
@@ -200,7 +209,7 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
     refused = cut = harmless = 0
     for path, data in image.items():
         # After the records of a segment there are zeroes. They are read only in the last segment.
-        used_bytes = len(data.rstrip(b"\0")) + (8 if path == newest else 0)
+        used_bytes = end_of_records(image, path) + (8 if path == newest else 0)
         for offset in range(min(used_bytes, len(data))):
             damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
             log: list[str] = []
@@ -239,7 +248,7 @@ def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_by
     wal.close()
     image = files.image()
     for path, data in image.items():
-        used_bytes = len(data.rstrip(b"\0"))
+        used_bytes = end_of_records(image, path)
         for offset in range(used_bytes):
             damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
             opened = try_to_open(damaged)
@@ -261,7 +270,7 @@ def test_the_error_names_the_file_the_offset_and_the_remedy() -> None:
         open_wal(overwrite(image, path, offset, b"E"))
     assert caught.value.code == "wal_damaged"
     assert f"{path} is damaged at offset {offset - RECORD_HEADER_BYTES}" in caught.value.message
-    assert "kvstore member remove" in caught.value.message
+    assert "kvstore leave" in caught.value.message
     assert "kvstore join" in caught.value.message
 
 
@@ -291,7 +300,7 @@ def test_a_segment_cut_short_is_refused() -> None:
     wal.sync()
     image = files.image()
     for path in sorted(image)[:-1]:
-        for size in range(0, len(image[path].rstrip(b"\0")), 7):
+        for size in range(0, end_of_records(image, path), 7):
             with pytest.raises(StartupError) as caught:
                 open_wal(FaultyFiles.of_image(image | {path: image[path][:size]}))
             assert caught.value.code == "wal_damaged"
@@ -299,6 +308,45 @@ def test_a_segment_cut_short_is_refused() -> None:
     for size in range(len(image[newest])):
         with pytest.raises(StartupError, match="wal_damaged"):
             open_wal(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
+
+
+def test_a_missing_newest_segment_is_refused() -> None:
+    files = FaultyFiles()
+    write_log(files).close()
+    image = files.image()
+    del image[newest := max(image)]
+    with pytest.raises(StartupError, match=f"{newest} is missing"):
+        open_wal(FaultyFiles.of_image(image))
+
+
+def with_damaged_payload(index: int) -> FaultyFiles:
+    files = FaultyFiles()
+    write_log(files).close()
+    image, payload = files.image(), entry(index, 1)[0]
+    return FaultyFiles.of_image({path: data.replace(payload, payload.upper()) for path, data in image.items()})
+
+
+@pytest.mark.parametrize("index", range(1, SYNCED + 1))
+def test_a_damaged_payload_is_dropped_only_if_the_state_contains_its_entry(index: int) -> None:
+    files = with_damaged_payload(index)
+    with pytest.raises(StartupError, match="wal_damaged"):
+        Wal.open(files, DIRECTORY, node_id="", applied_index=index - 1, read_only=True)
+    wal = Wal.open(files, DIRECTORY, node_id="", applied_index=index, read_only=True)
+    assert f"record {index} " in wal.damage
+    assert wal.entries == [(b"\x01", index, 1), *expected(SYNCED)[index:]]
+
+
+@pytest.mark.parametrize("operations", range(16))
+def test_a_crash_during_a_rewrite_loses_neither_entries_nor_the_vote(operations: int) -> None:
+    files = with_damaged_payload(3)
+    wal = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
+    files.stop_after = files.operation_count + operations
+    with contextlib.suppress(Stopped):
+        wal.rewrite()
+    files.crash(keep_random(random.Random(operations)))
+    reopened = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
+    assert (reopened.entries[1:], reopened.term, reopened.voted_for) == (expected(SYNCED)[3:], 15, "n15")
+    assert wal.damage or not reopened.damage
 
 
 def test_old_bytes_after_the_end_of_a_log_do_not_count_as_records() -> None:

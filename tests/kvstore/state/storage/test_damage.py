@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from kvstore.protocol.errors import StartupError
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import NOOP
 from kvstore.state.storage.storage import RocksStorage, StorageFailed
 
 
@@ -52,9 +55,29 @@ def test_a_flipped_record_type_in_the_manifest_does_not_hang_rocksdb(checkpoint:
         RocksStorage(str(checkpoint), read_only)
 
 
-def test_a_table_that_disappears_from_an_open_database_is_damage(checkpoint: Path, tmp_path: Path) -> None:
-    with closing(RocksStorage(str(checkpoint))) as storage:
-        min(checkpoint.glob("*.sst")).unlink()
-        with pytest.raises(StorageFailed):
-            storage.checkpoint(str(tmp_path / "another"))
-        assert ".sst is missing" in storage.damage
+@pytest.mark.parametrize("pattern", ["*.sst", "MANIFEST-*", "CURRENT"])
+@pytest.mark.parametrize("fault", ["deleted", "truncated"])
+def test_verification_finds_a_file_lost_by_an_open_database(tmp_path: Path, pattern: str, fault: str) -> None:
+    with closing(open_machine(RocksStorage, str(tmp_path / "state"))) as machine:
+        machine.apply(1, 1, NOOP, b"")
+        machine.flush()
+        (path,) = (tmp_path / "state").glob(pattern)
+        content = path.read_bytes()
+        path.unlink() if fault == "deleted" else path.write_bytes(content[:-9])
+        with pytest.raises((StorageFailed, StartupError)):
+            machine.verify(str(tmp_path / "first"), lambda: False)
+        assert machine.damage
+        path.write_bytes(content)
+        machine.verify(str(tmp_path / "second"), lambda: False)
+        assert not machine.damage
+
+
+def test_verification_finds_damage_that_the_page_cache_hides(checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reveal_the_disk(descriptor: int, offset: int, length: int, advice: int) -> None:
+        assert (offset, length, advice) == (0, 0, os.POSIX_FADV_DONTNEED)
+        table = Path(f"/proc/self/fd/{descriptor}")
+        table.write_bytes(table.read_bytes().replace(b"value 005", b"walue 005"))
+
+    monkeypatch.setattr(os, "posix_fadvise", reveal_the_disk)
+    with closing(RocksStorage(str(checkpoint), True)) as storage, pytest.raises(StorageFailed, match="checksum"):
+        storage.verify()
