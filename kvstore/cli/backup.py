@@ -590,7 +590,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     \b
       kvstore inspect d1
 
-    This shows the node's name, its cluster, its log and its state.
+    This shows the node's name, its cluster, its log and its state. It reads all files, and reports any damage.
 
     \b
     Exit code 0: done.
@@ -651,7 +651,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     - Never start a node of the old cluster again. This node refuses it, but a majority of old nodes would be the old
       cluster once more. Add new, empty nodes with `kvstore join`.
     - If several nodes survive, use the one with the most complete log. `kvstore inspect` shows it: compare the last
-      term first, then the last index.
+      term first, then the last index. Prefer a node for which it reports no damage.
 
     \b
     Exit code 0: done.

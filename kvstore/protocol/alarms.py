@@ -13,8 +13,8 @@ SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
     DISK_STALLED: "its disk is very slow or hangs; check the disk",
-    STATE_DAMAGED: "it has found damaged files, and repairs them if an intact copy exists; check its log and its disk, "
-    'then delete state/damaged-*. See "Damaged data" in docs/operate/operations.md',
+    STATE_DAMAGED: "it has found damaged files. If they are repaired, check its disk and delete state/damaged-*; if "
+    "there is no such folder, do not restart it, and see its log",
     REPLICAS_DIFFER: "the replicas have different records; `kvstore verify` shows which node to replace",
     FOLLOWER_STALLED: "it acknowledges no new entries; check that it runs, can be reached and has a working disk",
     ENTRIES_LOST: "it lost entries that it had acknowledged, and gets them again; check that its disk honours fsync",

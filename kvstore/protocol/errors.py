@@ -307,6 +307,11 @@ STARTUP_CODES = frozenset(
 CODES = REFUSED_CODES | UNAVAILABLE_CODES | UNKNOWN_CODES | STARTUP_CODES | {"internal"}
 
 
+def reports_corruption(code: str, message: str) -> bool:
+    """Return whether a node has failed because of a wrong checksum, so that a retry there is useless."""
+    return code == "storage_failed" and "Corruption" in message
+
+
 def error_for(code: str, message: str, operation: tuple[int, ...] = ()) -> KvError:
     """Return the error for a code that came from another process. A code that this version does not know is
     `Refused`."""

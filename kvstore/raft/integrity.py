@@ -24,6 +24,11 @@ from kvstore.system.shortage import is_io_error, lacked_by
 
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 300.0
+_ADVICE = (
+    "An intact voter repairs it automatically; start one, or promote an intact learner. Until then, the files grow, "
+    "and the node may not survive a restart. If no node is intact, try `kvstore backup` now. Then stop the node, keep "
+    "its directory under another name, and restore the newest backup"
+)
 
 
 class Integrity:
@@ -91,6 +96,8 @@ class Integrity:
     def _verified(self, log_damage: str, state_damage: str) -> None:
         failing_s = self._env.clock.monotonic() - self._failing_since
         self.needs_replacement = is_confirmed(state_damage, failing_s)
+        if self.needs_replacement:
+            self._log.error("serving with a damaged state", alarm=STATE_DAMAGED, advice=_ADVICE)
         if is_confirmed(log_damage, failing_s):
             self._wal.damage = log_damage
         errors = [damage for damage in (log_damage, state_damage) if damage]

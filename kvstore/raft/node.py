@@ -199,6 +199,7 @@ class RaftNode:
         if config.listen_address:
             self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
+        was_marked = files.exists(f"{self._data_dir}/state/DAMAGED")  # by 3.0.0
         self._state_directory.sweep()
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
@@ -215,6 +216,8 @@ class RaftNode:
         self._integrity = Integrity(
             env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
         )
+        if was_marked:
+            self._integrity.request()
         self._repair_requests = SnapshotRequests(self._roster, self._transport, self._snapshots.receiver)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.chance, *election_s, env.clock.monotonic())

@@ -63,7 +63,15 @@ from kvstore.server.reads.long_reads import Job
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
-from kvstore.server.requests.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
+from kvstore.server.requests.replies import (
+    ClientConnection,
+    Reply,
+    not_leading,
+    refusal,
+    shutting_down,
+    starting,
+    unreadable,
+)
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.scrub import Scrub
 from kvstore.server.telemetry.recent_logs import RecentEvents
@@ -271,7 +279,7 @@ class ServerNode:
             kept = StateDirectory(env.files, f"{data_dir}/state").replace_damaged(damage.replacement, damage.damage)
             self._log.warning("the state is repaired", damaged_files=kept)
         elif damage is not None:
-            await self._repair(raft, damage.damage)
+            await self._repair(raft, damage.damage, self._failed_index + 1)
         while True:  # `Repair` gives up after `REPAIRS_MAX`, and waits between attempts after an I/O error
             try:
                 await raft.start()
@@ -282,14 +290,14 @@ class ServerNode:
             else:
                 return raft
 
-    async def _repair(self, raft: RaftNode, damage: str) -> None:
+    async def _repair(self, raft: RaftNode, damage: str, failed_entry: int = 0) -> None:
         env = self._env
         if self._stopped:
             raise asyncio.CancelledError
         confirmed = is_confirmed(damage, env.clock.monotonic() - self._failing_since)
         inspect = partial(inspect_checkpoint, self._open_storage, is_cancelled=lambda: self._stopped)
         try:
-            self.repair = Repair(raft.config, env, self.options.data_dir, inspect, self._log, damage)
+            self.repair = Repair(raft.config, env, self.options.data_dir, inspect, self._log, damage, failed_entry)
         except StartupError as error:
             if not is_io_error(damage):
                 raise
@@ -488,7 +496,7 @@ class ServerNode:
             try:
                 status = self.status(digest=frame.digest)
             except OSError as error:
-                reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+                reply(self._failure(frame.id, unreadable(error)))
                 return
             if not rights.is_admin:
                 members = tuple(msgspec.structs.replace(one, peer_address="", node_id="") for one in status.members)
@@ -518,13 +526,15 @@ class ServerNode:
                 raise Refused("session, seq and acked_below are numbers from 0 to 2^63 - 1")
             if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
+            if raft.machine.damage:  # once committed, a write that cannot be applied would stop this node
+                self.machine.check_readable(mutation)
         except Refused as error:
             # If an earlier attempt has succeeded, for example before the quota was exceeded, repeat its response.
             kept = self.machine.kept_response(frame, actor)
             reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
-        except Unavailable as error:
-            reply(self._failure(frame.id, error))
+        except (Unavailable, OSError) as error:
+            reply(self._failure(frame.id, error if isinstance(error, Unavailable) else unreadable(error)))
             return
         if type(mutation) is not model.Put and self._read_only.only_reads(mutation, actor):
             caller, account = self.caller(connection), self.account(connection)
@@ -820,7 +830,7 @@ class ServerNode:
         self.on_fatal(error)
         if not isinstance(error, StorageFailure):
             return
-        has_recurred = self.machine.applied_index == self._failed_index
+        has_recurred = self.machine.applied_index == self._failed_index and self._recovery.is_recent
         if not has_recurred:
             self._failed_index, self._failing_since = self.machine.applied_index, self._env.clock.monotonic()
         if isinstance(error, StateDamaged) and (has_recurred or error.replacement):

@@ -355,7 +355,12 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
         meta = directory.meta()
         directory.check(meta.name)  # raises if the log is missing
         with checked(files, data_dir, partial(open_read_only, open_storage)) as (wal, machine):
-            state = {"applied_index": 0} if machine is None else machine.describe(digest)
+            state: dict[str, int | str] = {"applied_index": 0} if machine is None else machine.describe(digest)
+            if machine is not None:
+                try:
+                    machine.inspect(StateDirectory(files, f"{data_dir}/state").peek())
+                except StartupError as error:
+                    state["damage"] = error.message
             members, applied_at = _applied(machine)
             configuration, _ = newest_configuration(wal.entries, members, applied_at, ())
             log = {

@@ -52,10 +52,14 @@ class Recovery:
         self._reopening: asyncio.Task[None] | None = None
         self._is_stopped = False
 
+    @property
+    def is_recent(self) -> bool:
+        """Whether the node has come back within the last `SOON_S`."""
+        return self._env.clock.monotonic() - self._came_back_at < SOON_S
+
     def begin(self, *, at_once: bool = False) -> None:
         """Check from now on whether the shortage has ended. With `at_once`, the first attempt needs no check."""
-        soon = self._env.clock.monotonic() - self._came_back_at < SOON_S
-        self._wait_s = min(2 * self._wait_s, LOOK_MAX_S) if soon else LOOK_S
+        self._wait_s = min(2 * self._wait_s, LOOK_MAX_S) if self.is_recent else LOOK_S
         self._probed(None, None) if at_once else self._wait()
 
     async def stop(self) -> None:

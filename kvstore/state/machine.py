@@ -30,7 +30,7 @@ import hashlib
 import math
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Set
-from contextlib import closing
+from contextlib import closing, suppress
 from weakref import WeakSet
 
 import msgspec
@@ -438,7 +438,8 @@ class Machine:
     def _begin_scrub(self, log_time_ms: int) -> None:
         """Begin a scan of the state before this entry, which is the same entry on all replicas. May pause."""
         if self._position.log_time_ms and self.scrub is None and self.scrub_ms:
-            self.scrub = ScrubScan(self.applied_index, self.begin_export(), self._access.digest())
+            with suppress(StorageFailed):  # it has set `damage`, and the entry does not depend on this read
+                self.scrub = ScrubScan(self.applied_index, self.begin_export(), self._access.digest())
         self._scrub_at_ms = self._next_scrub_ms(log_time_ms)
 
     def _next_scrub_ms(self, log_time_ms: int) -> float:
@@ -610,6 +611,11 @@ class Machine:
         Raises `StorageFailed`.
         """
         self._records.prefetch(named_keys(requests, self.extension))
+
+    def check_readable(self, request: model.Mutation) -> None:
+        """Raise `StorageFailed` if a record that the request names cannot be read from the files."""
+        for key in named_keys([request], self.extension):
+            self._storage.get(layout.CURRENT + key)
 
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
         """Return the encoded refusal of a read if its client has no right to it now, otherwise None."""

@@ -19,6 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from contextlib import suppress
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
@@ -501,9 +502,10 @@ class Records:
         if compacted >= first_revision:
             batch.delete_range(HISTORY, HISTORY + pack_u64(first_revision))
         else:
-            for batch_key, _ in self._storage.scan(HISTORY, HISTORY + pack_u64(compacted + 1), reverse=True):
-                batch.delete_range(HISTORY, batch_key)
-                break
+            with suppress(OSError):  # this only frees space, which the next compaction can do too
+                for batch_key, _ in self._storage.scan(HISTORY, HISTORY + pack_u64(compacted + 1), reverse=True):
+                    batch.delete_range(HISTORY, batch_key)
+                    break
         return epochs
 
     def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:

@@ -30,7 +30,15 @@ from kvstore.client.transport.deadlines import Deadlines
 from kvstore.client.transport.pool import Link, Pool, Reason, Route
 from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Intent, Read, RelayableFrame, Relayed, ServerFrame
-from kvstore.protocol.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
+from kvstore.protocol.errors import (
+    UNAVAILABLE_CODES,
+    KvError,
+    OutcomeUnknown,
+    Refused,
+    Unavailable,
+    error_for,
+    reports_corruption,
+)
 from kvstore.protocol.model import ErrorResult
 from kvstore.system.timing.backoff import backoff_s
 
@@ -95,8 +103,9 @@ class Call:
         """The outcome of an attempt is unknown."""
         self._dispatcher.again(self)
 
-    def storage_failed(self, link: Link) -> None:
-        """A node could not serve the attempt because of its storage."""
+    def storage_failed(self, link: Link, pool: Pool) -> bool:
+        """Note that a node's storage has failed the attempt. Return whether no other node is left to try."""
+        return False
 
     def released(self) -> None:
         """The call has ended, with a result or without."""
@@ -264,7 +273,7 @@ class ReadCall(Call):
         self._request = request
         self._level = level
         self._min_revision = min_revision
-        self._unreadable_at: Link | None = None  # the last node whose storage has failed this read
+        self._unreadable_at: tuple[Link, ...] = ()  # the nodes whose storage has failed this read
 
     def choose(self, pool: Pool) -> Link | None:
         if self.address:
@@ -273,8 +282,10 @@ class ReadCall(Call):
             return pool.avoiding(self._unreadable_at)
         return pool.choose(self.route)
 
-    def storage_failed(self, link: Link) -> None:
-        self._unreadable_at = link
+    def storage_failed(self, link: Link, pool: Pool) -> bool:
+        if link not in self._unreadable_at:
+            self._unreadable_at += (link,)
+        return bool(self.address) or pool.has_only(self._unreadable_at)
 
     def released(self) -> None:
         self._dispatcher.read_done()
@@ -398,9 +409,10 @@ class Dispatcher:
         """An attempt took no effect. Make another one, perhaps later."""
         if not call.address:
             self._pool.failed(link, code, hint)
-        if code == "storage_failed" and link is not None:
-            call.storage_failed(link)
-        if code == "transfer_failed":
+        has_tried_all = code == "storage_failed" and link is not None and call.storage_failed(link, self._pool)
+        if has_tried_all and reports_corruption(code, message):
+            call.fail(error_for(code, message))
+        elif code == "transfer_failed":
             call.fail(error_for(code, message))  # the operator decides whether to try again
         elif code == "not_leader" and hint and call.attempts == 1:
             self.attempt(call)  # a first redirection is normal, so there is no wait

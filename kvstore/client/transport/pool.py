@@ -383,12 +383,15 @@ class Pool:
         link.open(now)
         return self._any_relay() if link.was_ours and not link.opens_soon(now) else None
 
-    def avoiding(self, failed: Link) -> Link | None:
-        """Return a ready link at random, which is `failed` only if there is no other. Start opening all links."""
+    def avoiding(self, failed: tuple[Link, ...]) -> Link | None:
+        """Return a ready link, which is one of `failed` only if there is no other. Start opening all links."""
         for link in tuple(self._links.values()):
             link.open(self.loop.time())
-        others = [link for link in self._links.values() if link.state is LinkState.READY and link is not failed]
-        return self.chance.choice(others) if others else self._any_ready()
+        others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed]
+        return self._next_of(others) or self._any_ready()
+
+    def has_only(self, links: tuple[Link, ...]) -> bool:
+        return all(link in links for link in self._links.values())
 
     def leads(self, link: Link) -> bool:
         """Return whether requests for the leader go to this link directly."""

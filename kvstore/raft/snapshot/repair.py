@@ -94,6 +94,7 @@ class Repair:
         inspect: Callable[[str], Checkpoint],
         log: Log,
         damage: str,
+        failed_entry: int = 0,
     ) -> None:
         """Raises OSError, and `StartupError` if the log is damaged too, or if the node must not repair itself."""
         self.damage, files = damage, env.files
@@ -110,6 +111,11 @@ class Repair:
             self._advice = (
                 "This node has the only copy, and has discarded nothing: restore a backup. First keep the damaged "
                 f'directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in docs/operate/operations.md'
+            )
+        if failed_entry and self._first_index > 1:
+            self._advice += (
+                f". If no node can apply entry {failed_entry}, `kvstore recover --skip-entry {failed_entry}` on a copy "
+                "of the directory keeps all other writes"
             )
         if not members.voters - {config.name} or not config.listen_address:
             raise _given_up(damage, self._advice)

@@ -102,12 +102,12 @@ class Snapshots:
     ) -> None:
         """Run `work(scratch_path, is_cancelled)` in the thread that takes checkpoints, then `done` on the loop.
 
-        `work` must call `is_cancelled` often, which also throttles it unless a snapshot is waiting for the thread.
+        `work` must call `is_cancelled` often, which also throttles it unless a repair or a snapshot is waiting.
         """
         path, throttle = self._directory.new_checkpoint(), Throttle(self._env.clock.monotonic)
 
         def is_cancelled() -> bool:
-            if not (self._is_stopped or self._recipients or self.receiver.is_active):
+            if not (self._is_stopped or self._machine.damage or self._recipients or self.receiver.is_active):
                 throttle.pause()
             return self._is_stopped
 

@@ -35,7 +35,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.reads.exports import Exports
 from kvstore.server.reads.long_reads import Job, LongReads
-from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down, unreadable
 from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
@@ -321,7 +321,7 @@ class Reads:
             read.reply(self._failure(read.id, error))
             return 0
         except OSError as error:  # the disk failed
-            read.reply(self._failure(read.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            read.reply(self._failure(read.id, unreadable(error)))
             return 0
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)

@@ -59,7 +59,7 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import key_revoked
 from kvstore.server.reads.in_order import InOrder, in_order
-from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down, unreadable
 from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
@@ -462,7 +462,7 @@ class WatchHub:
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
         except OSError as error:
-            reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            reply(self._failure(frame.id, unreadable(error)))
             return
         newest = self._machine().revision
         first = frame.from_revision or newest + 1
@@ -756,7 +756,9 @@ class WatchHub:
             try:
                 place = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
             except OSError as error:  # the disk failed
-                self._end_all(Unavailable(f"this node cannot read: {error}", code="storage_failed"))
+                for other in self._all():
+                    if other.state is not _State.LIVE:
+                        self._end(other, unreadable(error))
                 return
             self._advance(first, place)
         else:

@@ -66,6 +66,10 @@ def starting() -> Unavailable:
     return Unavailable("this node is starting; try again")
 
 
+def unreadable(error: OSError) -> Unavailable:
+    return Unavailable(f"this node cannot read: {error}", code="storage_failed")
+
+
 def shutting_down() -> Unavailable:
     return Unavailable("this node is shutting down; use another", code="shutting_down")
 

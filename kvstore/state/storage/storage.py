@@ -585,7 +585,11 @@ class RocksStorage:
         moment.scans += 1
         try:
             cursor = self._cursor(end, _SKIPPED_MAX)  # before the first pause
-            lowest = list(islice(self._scan_up(begin, end, True), 2))
+            try:
+                lowest = list(islice(self._scan_up(begin, end, True), 2))
+            except StorageFailed:  # the caller may stop long before it reaches the damage
+                yield from self._scan_down_unbounded(moment.far or self._cursor(None), begin, end)
+                return
             if len(lowest) == 2:
                 yield from self._scan_down_to(moment, cursor, lowest[1][0], end)
         except DbClosedError as error:
@@ -593,6 +597,17 @@ class RocksStorage:
         finally:
             moment.scans -= 1
         yield from reversed(lowest)
+
+    def _scan_down_unbounded(self, cursor: Any, begin: bytes, end: bytes) -> Iterator[Pair]:
+        try:
+            while True:
+                _seek_below(cursor, end)  # other scans may have moved the cursor
+                cursor.status()
+                if not cursor.valid() or (end := cursor.key()) < begin:
+                    return
+                yield end, cursor.value()
+        except Exception as error:
+            raise self._failed("scanning", error) from error
 
     def _scan_down_to(self, moment: _Moment, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
         """Yield the pairs below `end` and above `floor`, which is a key that exists."""

@@ -292,6 +292,23 @@ async def test_a_single_node_serves_with_a_lasting_alarm_if_a_deleted_record_is_
             assert cluster.stop("n1") == 0
 
 
+async def test_a_damaged_first_record_fails_only_the_requests_that_name_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+        await client.txn(success=[kvstore.Put(b"a%d" % number, value_of(b"a%d" % number)) for number in range(9)])
+        await fill(cluster)
+        cluster.stop("n1")
+        flip(cluster, "n1", value_of(b"a0"))
+        assert "checksum mismatch" in (await run_command("inspect", str(cluster.nodes["n1"].data_dir)))[1]
+        cluster.arguments = ("--scrub-interval", "1")
+        cluster.start("n1")
+        await alarm(cluster, "n1", "state_damaged:n1")
+        with pytest.raises(kvstore.Unavailable, match=r"^this node cannot read"):
+            await client.get(b"a0")
+        with pytest.raises((kvstore.Unavailable, kvstore.OutcomeUnknown)):
+            await client.delete(b"a0", timeout=1.0)
+        await client.put(KEY, b"still writable")
+
+
 @pytest.mark.parametrize("found_by", ["start", "scrub"])
 async def test_all_nodes_restart_despite_a_damaged_applied_log_entry_on_each(tmp_path: Path, found_by: str) -> None:
     arguments = ("--scrub-interval", "1" if found_by == "scrub" else "0")

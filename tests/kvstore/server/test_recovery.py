@@ -248,7 +248,12 @@ async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
 
 @pytest.mark.parametrize(
     "error",
-    [FULL, StartupError("taken", code="address_in_use"), StartupError("cannot listen for peers on n1:1: no such name")],
+    [
+        FULL,
+        OSError(errno.EIO, "Input/output error"),
+        StartupError("taken", code="address_in_use"),
+        StartupError("cannot listen for peers on n1:1: no such name"),
+    ],
 )
 async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error: Exception) -> None:
     setup = Setup()
@@ -265,7 +270,7 @@ async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error:
     ("error", "told"),
     [
         (StartupError("the log is damaged", code="wal_damaged"), StartupError),
-        (OSError(errno.EIO, "Input/output error"), StartupError),
+        (OSError(errno.EACCES, "Permission denied"), StartupError),
         (ValueError("a bug"), InternalError),
     ],
 )

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 
 from kvstore.client.client import Client
 from kvstore.client.transactions.intents import WriteIntent
-from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable, reports_corruption
 from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis.arguments.registry import UPLOADED
 from kvstore.redis.internal import uploads
@@ -193,6 +193,8 @@ class Store:
         """Take the error of the request that the block was in."""
         if isinstance(failure, OutcomeUnknown) and not waiting.writes:
             waiting.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
+        elif not (is_alone or waiting.needs_log) and reports_corruption(failure.code, failure.message):
+            _Lane(self, writes=False).add(waiting)  # the damaged record may belong to another block
         elif not isinstance(failure, Refused) or failure.code in _NO_ACCESS_KEY:
             waiting.on_reply(error_reply(failure), NO_REVISION)
         elif is_alone and failure.code in _OVER_ONE_REQUEST:

@@ -63,13 +63,23 @@ def test_verification_finds_a_file_lost_by_an_open_database(tmp_path: Path, patt
         machine.flush()
         (path,) = (tmp_path / "state").glob(pattern)
         content = path.read_bytes()
-        path.unlink() if fault == "deleted" else path.write_bytes(content[:-9])
+        path.unlink() if fault == "deleted" else path.write_bytes(content[: len(content) // 2])
         with pytest.raises((StorageFailed, StartupError)):
             machine.verify(str(tmp_path / "first"), lambda: False)
         assert machine.damage
         path.write_bytes(content)
         machine.verify(str(tmp_path / "second"), lambda: False)
         assert not machine.damage
+
+
+def test_a_reverse_scan_returns_the_records_above_the_damage(checkpoint: Path) -> None:
+    table = min(checkpoint.glob("*.sst"))
+    table.write_bytes(table.read_bytes().replace(b"value 000", b"walue 000"))
+    with closing(RocksStorage(str(checkpoint))) as storage:
+        pairs = storage.scan(b"key", b"key 099", reverse=True)
+        assert [next(pairs)[0], next(pairs)[0]] == [b"key 098", b"key 097"]
+        with pytest.raises(StorageFailed):
+            list(pairs)
 
 
 def test_verification_finds_damage_that_the_page_cache_hides(checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
