@@ -1,0 +1,280 @@
+"""Runs one case: damages the nodes, watches them, and acts as an operator who follows the printed advice.
+
+A failure starts with the name of its check:
+
+- `wrong value`: a node serves something other than what was written at the revision that it reports.
+- `lost file`: a start that never served changed a file, or a node that cannot read all records lost an intact table.
+- `outage`: one damaged node affects the others, read errors need an operator, or a possible repair does not happen.
+- `advice`: the advice is missing or untrue, or its commands fail.
+- `lost write`: an acknowledged write is missing. Only a restore may lose any, and only if no node is intact.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+from msgspec import Raw
+
+import kvstore
+from kvstore.protocol import codec, model
+from kvstore.raft.log.wal import Wal
+from kvstore.system.env import SystemFiles
+from tests.campaigns.damage.cases import FILES, Case, damage
+from tests.campaigns.damage.nodes import ForkedCluster
+from tests.campaigns.damage.template import GROUPS, Template
+from tests.support.rig.cluster import until
+from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
+
+_POLL_S = 0.2
+_SCRUB_S = 2.5  # a scrub is due every second, and starts up to a second late
+_READ_ERRORS_S = 3.0
+_REFUSED_TO_START = 5
+
+
+class Trial:
+    def __init__(self, case: Case, template: Template, path: Path, host: str, patience_s: float) -> None:
+        shutil.copytree(template.path, path)
+        self._case, self._template, self._patience_s = case, template, patience_s
+        self._cluster = ForkedCluster(path, case.nodes, host, "--scrub-interval", "1")
+        self._nodes, self._chance = self._cluster.nodes, Random(case.seed)
+        self._victims = sorted(self._chance.sample(list(self._nodes), case.victims))
+        if self._chance.random() < 0.5:
+            self._cluster.knowing.update(self._nodes)  # they start without --peers
+        self._history = template.history
+        self._acknowledged: set[bytes] = set()
+        self._states: dict[str, str] = {}
+        self._outcome = "unaffected"
+        self.damaged: dict[Path, str] = {}
+
+    async def run(self) -> str:
+        """Return how the case ended. Raises AssertionError if a check fails."""
+        case, cluster = self._case, self._cluster
+        try:
+            async with supervised(cluster):
+                await self._inject()
+                await self._exercise()
+                if case.while_running and self._outcome != "file not read":  # most files are read only at a start
+                    for name in set(self._victims) - set(self._in_state("exited")):
+                        await self._nodes[name].shut_down(killed=case.killed)
+                        cluster.start(name)
+                    await self._exercise()
+                if self._in_state("exited", "waiting"):
+                    assert case.fault != "read-errors", f"outage: read errors need an operator: {self._states}"
+                    await self._follow_advice()
+                    await self._settle()
+                    assert not self._in_state("exited", "waiting"), f"advice: {self._outcome} left {self._states}"
+                if self._in_state("alarmed"):
+                    return "serves with an alarm"
+                await self._check_service()
+                await cluster.converged(self._patience_s)
+                return self._outcome
+        finally:
+            await cluster.shut_down()
+
+    async def _inject(self) -> None:
+        case, cluster = self._case, self._cluster
+        if case.while_running:
+            self._start_all()
+            await cluster.leader(self._patience_s)
+        if case.fault == "read-errors":
+            with cluster.read_errors.failing(f"n[{''.join(name[1] for name in self._victims)}]/{FILES[case.file]}"):
+                self._start_all()
+                is_brief, ends_at = self._chance.random() < 0.5, time.monotonic() + _READ_ERRORS_S
+                while time.monotonic() < ends_at and not (is_brief and cluster.read_errors.was_hit()):
+                    await asyncio.gather(asyncio.sleep(_POLL_S), self._write(0.5), *map(self._read, self._victims))
+            self._outcome = "survived read errors" if cluster.read_errors.was_hit() else "file not read"
+            return
+        for name in self._victims:
+            node = self._nodes[name]
+            node.signal(signal.SIGSTOP)  # so that it does not delete the chosen file meanwhile
+            self.damaged.update([damage(case, node.data_dir, self._chance)])
+            node.signal(signal.SIGCONT)
+        self._start_all()
+
+    def _start_all(self) -> None:
+        for name, node in self._nodes.items():
+            if not node.running:
+                self._cluster.start(name)
+
+    async def _exercise(self) -> None:
+        """Read and write, give the scrub time to find latent damage, and wait for the nodes' reaction."""
+        deadline, scrubs = time.monotonic() + _SCRUB_S, self._scrubs()
+        if (self._case.victims, self._case.nodes) == (1, 3):
+            await self._check_service()
+        await self._settle()
+        if 2 * len(self._in_state("intact", "alarmed")) > len(self._nodes):
+            await self._write(_SCRUB_S)
+            while time.monotonic() < deadline and scrubs & self._scrubs():
+                await asyncio.sleep(_POLL_S)
+            await self._settle()
+
+    def _scrubs(self) -> set[tuple[str, int]]:
+        """Return each damaged node with its number of successful scrubs."""
+        return {(name, self._nodes[name].output().count("scrub has verified")) for name in self._victims}
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+
+    async def _write(self, timeout_s: float) -> bool:
+        """Add a key, and overwrite a record with its own value. Return whether that was acknowledged."""
+        key = b"new %d" % time.monotonic_ns()
+        record = self._chance.choice(list(self._history[max(self._history)].items()))
+        with suppress(kvstore.Unavailable, kvstore.OutcomeUnknown):
+            async with self._cluster.client(timeout_s) as client:
+                await client.txn(success=[kvstore.Put(key, b""), kvstore.Put(*record)])
+                self._acknowledged.add(key)
+        return key in self._acknowledged
+
+    async def _read(self, name: str) -> bool:
+        """Check each record that this node serves from its own state. Return whether it serves all of them."""
+        served = 0
+        for group in GROUPS:
+            request = Raw(codec.encode_request(model.Range(group, group + b"\xff")))
+            response = await self._cluster.ask(name, codec.Read(2, codec.ReadLevel.LOCAL, 0, request), 2.0)
+            if response is None:
+                break
+            if isinstance(response, codec.Answer):
+                result = codec.decode_result(response.result)
+                assert isinstance(result, model.RangeResult), f"wrong value: {name} returns {result}"
+                records = self._history[max(revision for revision in self._history if revision <= result.revision)]
+                expected = {key: value for key, value in records.items() if key.startswith(group)}
+                assert _values(result) == expected, f"wrong value: {name}, {group!r}, revision {result.revision}"
+                served += 1
+        return served == len(GROUPS)
+
+    async def _check_service(self) -> None:
+        """Check that the cluster accepts a write and returns everything that it has acknowledged."""
+        assert await self._write(self._patience_s), "outage: the cluster accepts no write"
+        async with self._cluster.client(self._patience_s) as client:
+            records, added = [_values(await client.range(prefix=prefix)) for prefix in (b"record ", b"new ")]
+        assert records == self._history[max(self._history)], "lost write: one from before the damage"
+        assert self._acknowledged <= added.keys(), "lost write: one from after the damage"
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def _in_state(self, *states: str) -> list[str]:
+        return [name for name, state in self._states.items() if state in states]
+
+    async def _settle(self) -> None:
+        """Wait until the nodes have done what they can without an operator, and check their files."""
+        deadline = time.monotonic() + self._patience_s
+        while True:
+            self._states = {name: await self._observe(name) for name in self._nodes}
+            can_heal = self._in_state("intact") or self._case.fault == "read-errors"
+            if not self._in_state("busy") and not (can_heal and self._in_state("alarmed", "waiting")):
+                break
+            assert time.monotonic() < deadline, f"outage: the nodes remain {self._states}"
+            await asyncio.sleep(_POLL_S)
+        for name in self._in_state("exited", "waiting", "alarmed"):
+            assert name in self._victims, f"outage: {name} was not damaged, but is {self._states[name]}"
+            if not await self._read(name):
+                self._check_files(name)
+
+    async def _observe(self, name: str) -> str:
+        """Return the node's state: intact, alarmed (but serving), waiting (for a snapshot), exited, or busy."""
+        node = self._nodes[name]
+        if node.exit_code is not None:
+            assert name in self._victims, f"outage: {name} was not damaged, but exited with {node.exit_code}"
+            return "exited" if node.exit_code in FINAL_EXIT_CODES else "busy"
+        quarantined = list(node.data_dir.glob("state/damaged-*"))
+        is_readable, status = await self._read(name), await self._cluster.status(name)
+        if status is None or status.storage_error:
+            since_serving = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
+            return "waiting" if "waiting for a snapshot" in since_serving else "busy"
+        if quarantined and is_readable:  # deleting these ends the alarm, unless damage remains
+            self._outcome = "repaired itself"
+            for directory in quarantined:
+                shutil.rmtree(directory, ignore_errors=True)
+            return "busy"
+        if f"state_damaged:{name}" in status.alarms:
+            return "alarmed"
+        return "intact" if is_readable else "busy"
+
+    def _check_files(self, name: str) -> None:
+        node = self._nodes[name]
+        has_served = "raft started" in node.output()
+        for path, content in node.files_at_start.items():
+            if not has_served or (path.suffix == ".sst" and path not in self.damaged):
+                assert path.exists(), f"lost file: {path} was deleted"
+                assert path.read_bytes() == content, f"lost file: {path} was changed"
+
+    def _advice(self, name: str) -> str:
+        node = self._nodes[name]
+        assert node.exit_code in (None, _REFUSED_TO_START), f"advice: {name} exited with {node.exit_code}"
+        advice = re.findall(r"(?m)^.*waiting for a snapshot.*|^error \[[\s\S]*", node.output())[-1]
+        if len(self._nodes) > 1:
+            assert not re.search("no other copy|(has|holds) the only copy", advice), f"advice: untrue: {advice}"
+        if "backup" in advice:
+            assert "mv " in advice, f"advice: it does not say how to keep the directory: {advice}"
+        return advice
+
+    async def _follow_advice(self) -> None:
+        """Follow the branch of the advice that applies. A command that was not advised is never run."""
+        cluster, intact, broken = self._cluster, self._in_state("intact"), self._in_state("exited", "waiting")
+        advice = {name: self._advice(name) for name in broken}
+
+        def require(*phrases: str) -> None:
+            for text in advice.values():
+                assert all(phrase in text for phrase in phrases), f"advice: {self._states} needs {phrases}: {text}"
+
+        if 2 * len(intact) > len(self._nodes):
+            require("kvstore leave", "join")
+            await self._command("leave", *broken, "--endpoints", cluster.endpoints, "--timeout", "30")
+            await self._replace(broken)
+            self._outcome = "leave and join"
+            return
+        await cluster.shut_down()
+        cluster.knowing.update(self._nodes)
+        if intact or self._case.file in ("meta", "key"):
+            require("kvstore recover")
+            survivor = await self._most_complete(intact or broken)
+            await self._command("recover", self._nodes[survivor].data_dir, "--name", survivor, "--yes")
+            self._outcome = "recover"
+        else:
+            require("backup")
+            survivor, node = "n1", self._nodes["n1"]
+            node.data_dir.rename(node.data_dir.with_suffix(".damaged"))
+            where = ("--data-dir", node.data_dir, "--peers", f"n1={node.peer_address}/{node.client_address}")
+            await self._command("restore", cluster.path / "backup", "--name", survivor, *where)
+            self._history, self._acknowledged = {0: self._history[self._template.backup_revision]}, set()
+            self._outcome = "restore"
+        cluster.start(survivor)
+        await self._replace([name for name in self._nodes if name != survivor])
+
+    async def _most_complete(self, names: list[str]) -> str:
+        """Return the node with the most complete log, as `kvstore recover --help` advises."""
+        positions = {}
+        for name in names:
+            directory = self._nodes[name].data_dir
+            if self._states[name] != "intact":
+                (directory / FILES[self._case.file]).unlink(missing_ok=True)  # META or KEY
+            log = Wal.open(SystemFiles(), str(directory / "wal"), node_id="", read_only=True)
+            positions[name] = (log.term, log.last_index)
+        return max(names, key=positions.__getitem__)
+
+    async def _replace(self, names: list[str]) -> None:
+        for name in names:
+            node = self._nodes[name]
+            await node.shut_down()
+            node.data_dir.rename(node.data_dir.with_suffix(".damaged"))
+            self._cluster.rejoin(name)
+
+            async def is_voter(name: str = name) -> bool:
+                status = await self._cluster.status(name)
+                return status is not None and any(member.name == name and member.voter for member in status.members)
+
+            await until(is_voter, self._patience_s, f"advice: {name} joins again", _POLL_S)
+
+    async def _command(self, *arguments: str | Path) -> None:
+        code, output = await self._cluster.command(*arguments)
+        assert code == 0, f"advice: `kvstore {arguments[0]}` exited with {code}: {output}"
+
+
+def _values(result: model.RangeResult) -> dict[bytes, bytes]:
+    return {record.key: record.value for record in result.records}
