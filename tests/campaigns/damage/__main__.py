@@ -26,22 +26,23 @@ from tests.support.rig import read_errors
 _PROGRAM = "python -m tests.campaigns.damage"
 
 
-async def run(cases: list[Case], jobs: int, patience_s: float, path: Path) -> Counter[str]:
+async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Counter[str]:
     """Run the cases, and return how often each outcome occurred."""
     outcomes: Counter[str] = Counter()
-    # A template contains its addresses, so each job builds its own.
     pending = iter(cases)
 
     async def work(job: int) -> None:
+        # A template contains its addresses, so each job builds its own.
         host, templates = f"127.{1 + job}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}", {}
         for case in pending:
             if (kind := f"{job}-{case.nodes}-{case.killed}") not in templates:
                 templates[kind] = await template.build(work_folder() / kind, case.nodes, host, killed=case.killed)
             directory, started_at, details = path / str(case.seed), time.monotonic(), []
-            trial = Trial(case, templates[kind], directory, host, patience_s)
+            trial = Trial(case, templates[kind], directory, host, options.patience)
             try:
                 outcome = await trial.run()
-                shutil.rmtree(directory)
+                if not options.keep:
+                    shutil.rmtree(directory)
             except Exception as error:
                 outcome = "FAILED"
                 details = [
@@ -53,7 +54,7 @@ async def run(cases: list[Case], jobs: int, patience_s: float, path: Path) -> Co
             progress = f"[{outcomes.total()}/{len(cases)}] {case}: {outcome} ({time.monotonic() - started_at:.0f} s)"
             print(progress, *details, sep="\n    ", flush=True)
 
-    await asyncio.gather(*map(work, range(jobs)))
+    await asyncio.gather(*map(work, range(options.jobs)))
     return outcomes
 
 
@@ -66,6 +67,7 @@ def main() -> int:
     parser.add_argument("--fault", choices=FAULTS, help="inject only this fault")
     parser.add_argument("--jobs", type=int, default=6, help="how many cases run concurrently")
     parser.add_argument("--patience", type=float, default=40, help="seconds until a wait counts as a failure")
+    parser.add_argument("--keep", action="store_true", help="also keep the files and logs of cases that pass")
     options = parser.parse_args()
     candidates = map(Case.from_seed, options.seeds or count(options.seed))
     matching = (
@@ -75,11 +77,13 @@ def main() -> int:
     cases = [case for case in selected if read_errors.IS_SUPPORTED or case.fault != "read-errors"]
     os.environ.update(read_errors.preload_environment())  # for the process that forks the nodes
     path, started_at = Path(tempfile.mkdtemp(prefix="kvstore-damage-")), time.monotonic()
-    outcomes = asyncio.run(run(cases, options.jobs, options.patience, path))
+    outcomes = asyncio.run(run(cases, options, path))
     outcomes += Counter(skipped=len(selected) - len(cases))
     summary = ", ".join(f"{number} {outcome}" for outcome, number in outcomes.most_common())
     print(f"{len(selected)} cases in {time.monotonic() - started_at:.0f} s: {summary}")
-    if not outcomes["FAILED"]:
+    if any(path.iterdir()):
+        print(f"Files and logs: {path}")
+    else:
         path.rmdir()
     return int(outcomes["FAILED"] > 0)
 

@@ -33,7 +33,7 @@ from tests.support.rig.cluster import until
 from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
 
 _POLL_S = 0.2
-_SCRUB_S = 2.5  # a scrub is due every second, and starts up to a second late
+_WRITE_S = 2.5  # for a write that may fail; long enough for an election
 _READ_ERRORS_S = 3.0
 _REFUSED_TO_START = 5
 
@@ -104,20 +104,26 @@ class Trial:
                 self._cluster.start(name)
 
     async def _exercise(self) -> None:
-        """Read and write, give the scrub time to find latent damage, and wait for the nodes' reaction."""
-        deadline, scrubs = time.monotonic() + _SCRUB_S, self._scrubs()
+        """Read and write, and wait until each damaged node has either noticed or passed a scrub."""
+        scrubs = {name: self._count_scrubs(name) for name in self._victims}
+
+        async def is_scrubbed() -> bool:
+            pending = [name for name in self._in_state("intact") if self._count_scrubs(name) == scrubs.get(name)]
+            await self._settle()
+            return not pending or not self._has_quorum()  # only a committed entry starts a scrub
+
         if (self._case.victims, self._case.nodes) == (1, 3):
             await self._check_service()
         await self._settle()
-        if 2 * len(self._in_state("intact", "alarmed")) > len(self._nodes):
-            await self._write(_SCRUB_S)
-            while time.monotonic() < deadline and scrubs & self._scrubs():
-                await asyncio.sleep(_POLL_S)
-            await self._settle()
+        if self._has_quorum():
+            await self._write(_WRITE_S)
+            await until(is_scrubbed, self._patience_s, "outage: a scrub finishes", 3 * _POLL_S)
 
-    def _scrubs(self) -> set[tuple[str, int]]:
-        """Return each damaged node with its number of successful scrubs."""
-        return {(name, self._nodes[name].output().count("scrub has verified")) for name in self._victims}
+    def _count_scrubs(self, name: str) -> int:
+        return self._nodes[name].log().count("scrub has verified")
+
+    def _has_quorum(self) -> bool:
+        return 2 * len(self._in_state("intact", "alarmed")) > len(self._nodes)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
