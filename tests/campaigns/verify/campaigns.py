@@ -68,7 +68,7 @@ GROUPS: Final = {
         _SECURITY,
         Campaign("mutants", f"{_RUN}.simulation.report.mutation_table", 15),
         _timed("costs", "costs", 11, 10),
-        Campaign("damage", f"{_RUN}.damage --cases {{size}} --seed {{seed}}", 12, 500, "cases", ("cc",)),
+        Campaign("damage", f"{_RUN}.damage --cases {{size}} --seed {{seed}}", 18, 500, "cases", ("cc",)),
         Campaign("sim", f"{_RUN}.simulation --seeds {{size}} --first {{seed}}", 28, 200, "seeds"),
         _timed("chaos", "chaos", 22, 20),
         _TEST_LONG,
