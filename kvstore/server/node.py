@@ -316,6 +316,8 @@ class ServerNode:
         written."""
         options = self.options
         if restored is None and not options.founding_id:
+            if self._directory.has_log:
+                self._directory.first_log(self._env.chance)  # raises if the directory has data, and has lost its META
             raise StartupError(
                 f"{options.data_dir} is new, so this node cannot know its cluster: give --peers and --cluster-token "
                 "to start a cluster, or use `kvstore join` to join one"

@@ -115,7 +115,8 @@ class Leases:
             lease_id = int.from_bytes(key[1:], "big")
             leases.by_id[lease_id] = Lease(lease_id, record.ttl_ms, record.deadline_ms, {}, owner=record.owner)
         leases.by_id = {lease.id: lease for lease in sorted(leases.by_id.values(), key=_renewed_ms)}
-        for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)):
+        # Even an empty scan reads the first block of each table, and damage there would prevent a start.
+        for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)) if leases.by_id else ():
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
         for lease in leases.by_id.values():
             leases._count(lease, 1)

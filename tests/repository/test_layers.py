@@ -18,7 +18,7 @@ from tests.support.imports import ROOT, imported, imports, modules, name_of, sou
 # A single module of a package can be listed as "package.module".
 LOWEST = {"protocol", "shares", "work"}
 OUTSIDE = {f"system.{name}" for name in ("env", "rate_limited_log", "shortage", "tls.transport")}
-OUTSIDE |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters")}
+OUTSIDE |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters", "throttle")}
 CERTIFICATES = {f"system.tls.{name}" for name in ("certificates", "trust", "x509")}
 KVSTORE = {
     "protocol": set(),
