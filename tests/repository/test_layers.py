@@ -25,7 +25,8 @@ KVSTORE = {
     "shares": set(),
     "work": set(),
     "system": {"protocol"},
-    "state": LOWEST | {f"system.{name}" for name in ("checkpoint", "compactor", "files.disk", "manifest", "shortage")},
+    "state": LOWEST
+    | {f"system.{name}" for name in ("checkpoint", "compactor", "damage_note", "files.disk", "manifest", "shortage")},
     "raft": LOWEST | OUTSIDE,
     "backup": {"protocol", "system", "state"},
     "client": {"protocol", "system", "backup"},
