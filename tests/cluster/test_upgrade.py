@@ -1,5 +1,5 @@
 """Rolling upgrades: to the next cluster version, which `programs/next_version.py` pretends, and from the real code of
-2.0.0, which `make verify NAME=upgrade` provides in the directory that KVSTORE_2_0_0 names."""
+earlier releases, which `make verify NAME=upgrade` provides in KVSTORE_2_0_0 and KVSTORE_3_0_0."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ NEXT = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
 RELEASE = os.environ.get("KVSTORE_2_0_0", "")
 RELEASE_VERSION = 13
+LATEST_RELEASE = os.environ.get("KVSTORE_3_0_0", "")
 SCRUB_S = 1
 WRITERS = 4
 # Between two writes. Without it, the writers take all cores.
@@ -62,12 +63,14 @@ class ReleaseCluster(MixedCluster):
     """A cluster that begins with 2.0.0, and whose new nodes run this program. All nodes keep only a short log. The new
     ones scrub all the time, so they have messages to send that 2.0.0 cannot read."""
 
+    release = RELEASE
+
     def start(self, name: str) -> None:
         main, arguments = "tests.cluster.programs.small_limits", self.serve_arguments(name)
         if name in self.new:
             self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_S}"], {})
         else:
-            self.nodes[name].run(main, arguments, {}, Path(RELEASE))
+            self.nodes[name].run(main, arguments, {}, Path(self.release))
 
     async def make_leader(self, kv: Client, name: str) -> None:
         async def leads() -> bool:
@@ -216,6 +219,24 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
         assert "data_format_newer" in cluster.nodes["n1"].log()
+
+
+@pytest.mark.skipif(not LATEST_RELEASE, reason="`make verify NAME=upgrade` runs it")
+async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
+    cluster = ReleaseCluster(tmp_path)
+    cluster.release = LATEST_RELEASE
+    async with cluster, cluster.client() as kv:
+        load = Load(kv)
+        await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
+        damage = TableDamage(cluster, "n1", Random(1), SCRUB_S)
+        await damage.flip()
+        await damage.repaired()  # by an old node
+        await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")
+        for name in ("n2", "n3"):
+            await cluster.restart_as(name, new=True)
+        await load.stop()
+        await load.check()
+        await cluster.converged()
 
 
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
