@@ -112,15 +112,22 @@ def test_lost_entries_that_no_fault_explains(play: Play) -> None:
     assert "has lost entries" in outcome.violation
 
 
+def damage_state(machine: Machine) -> None:
+    machine.storage.flush()
+    while not machine.storage.rot(machine.chance, 0.0):
+        pass
+    machine.note_damaged_state()
+    machine.storage.damage = "a read has failed"
+
+
 def test_a_repair_that_no_fault_explains(play: Play) -> None:
     async def script(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
-        follower.note_damaged_state()
+        damage_state(follower)
         follower.has_damaged_state = False
-        follower.storage.damage = "a bug has written nonsense"
 
-    outcome = play(script, 1.0)
+    outcome = play(script, 2.0)
     assert outcome.rule == "false alarm"
-    assert "a bug has written nonsense" in outcome.violation
+    assert "the checksum of" in outcome.violation
 
 
 def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,8 +144,9 @@ def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkey
             return offered(repair, peer, checkpoint)
 
         monkeypatch.setattr(Repair, "snapshot_offered", note_offer)
-        damaged.note_damaged_state()
-        damaged.storage.damage = "a bit has flipped"
+        damage_state(damaged)
+        damaged.kill()
+        damaged.boot()  # it cannot open its state, so it does not vote until it is repaired
         await has_offer.wait()
         sender, helper = (leader, other) if offers == [leader.name] else (other, leader)
         sender.kill()

@@ -26,7 +26,7 @@ from tests.campaigns.runner import checking
 from tests.cluster.programs.hanging_disk import IN_A_THREAD, ON_THE_LOOP, Disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
-from tests.support.rig.damage import TableDamage
+from tests.support.rig.damage import TableDamage, clear_alarm, flip_flushed_entry
 
 # A learner of a store of a few megabytes catches up within a second or two, or later on a busy machine.
 JOIN_S = 30.0
@@ -498,6 +498,36 @@ class BitFlipAndRestart(_BitFlip):
         await super().begin()
         self.cluster.kill(self.name)
         self.cluster.start(self.name)
+
+
+class LogBitFlip(SickDisk):
+    """The node must start and rewrite its log. It is killed again during or just after that."""
+
+    kind = "a bit flips in a flushed log entry"
+
+    async def begin(self) -> None:
+        self.name = self.chance.choice(self.nodes)
+        self.expected_alarms = {f"state_damaged:{self.name}"}
+        self.strike(self.name)
+        self.cluster.kill(self.name)
+        self.index = await asyncio.to_thread(flip_flushed_entry, self.cluster.nodes[self.name].data_dir)
+        self.note += f", entry {self.index}" if self.index else ", which has no such entry"
+        self.cluster.start(self.name)
+
+    async def end(self) -> None:
+        if not self.index:
+            return
+        kept = self.cluster.nodes[self.name].data_dir / "state/damaged-files"
+
+        async def is_rewriting() -> bool:
+            return kept.exists()
+
+        with checking("a damaged node repairs itself"):
+            await until(is_rewriting, PATIENCE_S, f"{self.name} rewrites its log", 0.002)
+            self.cluster.kill(self.name)
+            self.cluster.start(self.name)
+            await self.cluster.whole()
+            await clear_alarm(self.cluster, self.name, kept)
 
 
 # --- members ----------------------------------------------------------------------------------------------------------

@@ -59,6 +59,7 @@ ROUND = (
     Entry(faults.LeaderBitFlip, 1, (0.0, 0.0)),
     Entry(faults.FollowerBitFlip, 1, (0.0, 0.0)),
     Entry(faults.BitFlipAndRestart, 1, (0.0, 0.0)),
+    Entry(faults.LogBitFlip, 1, (0.0, 0.0)),
     Entry(faults.JoinAndLeave, 1, (0.0, 0.0)),
     Entry(faults.Replace, 1, (0.0, 0.0)),
     Entry(faults.KillAllAndBackup, 1, (0.0, 1.0)),

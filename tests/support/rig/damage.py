@@ -1,4 +1,4 @@
-"""Flips bits in the RocksDB table files of a real node, and follows its repair."""
+"""Flips bits in the RocksDB table files or the log of a real node, and follows its repair."""
 
 from __future__ import annotations
 
@@ -7,14 +7,52 @@ import os
 import shutil
 import time
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from random import Random
 
+from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RESET_PAYLOAD, decode_segment_header
+from kvstore.raft.preflight import checked
+from kvstore.server.assembly import open_read_only
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.system.env import SystemFiles
 from tests.support.rig.cluster import Cluster, until
 
 # A repair fetches a snapshot of a few megabytes, which takes a second or two on an idle machine.
 _REPAIR_S = 40.0
 _ALARM_S = 10.0
 _POLL_S = 0.05
+
+
+def flip_flushed_entry(data_dir: Path) -> int:
+    """Flip a bit in the oldest flushed payload of a stopped node's log. Return its index, or 0 if there is none."""
+    with checked(SystemFiles(), str(data_dir), partial(open_read_only, RocksStorage)) as (wal, machine):
+        at = int(wal.entries[0][0] == RESET_PAYLOAD)  # a snapshot's placeholder has no payload on the disk
+        if machine is None or wal.first_index + at > min(machine.applied_index, wal.last_index - 1):
+            return 0
+    position = wal._positions[at]
+    start, path = max(segment for segment in wal._segments if segment.start_position <= position)
+    content = bytearray(Path(path).read_bytes())
+    content[decode_segment_header(bytes(content))[1] + position - start + RECORD_HEADER_BYTES] ^= 1
+    Path(path).write_bytes(content)
+    return wal.first_index + at
+
+
+async def clear_alarm(cluster: Cluster, name: str, kept: Path) -> None:
+    """Wait for a repaired node's alarm, delete the folder `kept` as an operator does, and wait until the alarm ends."""
+    alarm = f"state_damaged:{name}"
+
+    async def has_alarm() -> bool:
+        status = await cluster.status(name)
+        return status is not None and alarm in status.alarms
+
+    async def is_quiet() -> bool:
+        status = await cluster.status(name)
+        return status is not None and alarm not in (*status.alarms, *await cluster.alarms())  # peers raise it too
+
+    await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
+    shutil.rmtree(kept)
+    await until(is_quiet, _ALARM_S, f"{alarm} ends after the damaged files are deleted", _POLL_S)
 
 
 class TableDamage:
@@ -39,10 +77,7 @@ class TableDamage:
     async def repaired(self) -> None:
         """Wait until the node has found the damage, raised its alarm and repaired itself. Then delete the damaged
         files as an operator does, and wait until the alarm is off. Raises AssertionError."""
-        name, alarm = self._name, f"state_damaged:{self._name}"
-
-        async def has_alarm() -> bool:
-            return alarm in await self._cluster.alarms()
+        name = self._name
 
         async def is_repaired() -> bool:
             if not any(self._directory.glob("damaged-*")):
@@ -50,18 +85,12 @@ class TableDamage:
             status = await self._cluster.status(name)
             return status is not None and status.role in ("follower", "leader")
 
-        async def is_quiet() -> bool:
-            status = await self._cluster.status(name)
-            return status is not None and alarm not in status.alarms and not await has_alarm()  # peers raise it too
-
         await self.found()
         await until(is_repaired, _REPAIR_S, f"{name} repairs itself", _POLL_S)
-        await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
         kept = list(self._directory.glob("damaged-*"))
         assert len(kept) == 1, f"{name} was damaged once, but keeps {kept}"
         assert any(kept[0].rglob("*.sst")), f"{name} has not kept its damaged table files in {kept[0]}"
-        shutil.rmtree(kept[0])
-        await until(is_quiet, _ALARM_S, f"{alarm} ends after the damaged files are deleted", _POLL_S)
+        await clear_alarm(self._cluster, name, kept[0])
 
     async def found(self) -> None:
         """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
@@ -80,7 +109,11 @@ class TableDamage:
             await asyncio.sleep(_POLL_S)
 
     def _is_noticed(self) -> bool:
-        return any(name.startswith(("DAMAGED", "damaged-")) for name in os.listdir(self._directory))
+        """Return whether the state has a damage note, or its repair has started or ended."""
+        return any(
+            path.name.startswith(("repair", "damaged-")) or (path / "DAMAGED").exists()
+            for path in self._directory.iterdir()
+        )
 
     def _flip(self, *, in_records: bool) -> bool:
         """Flip one bit in the current state. Returns False if it has no table file, or is known to be damaged."""

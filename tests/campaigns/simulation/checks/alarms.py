@@ -6,15 +6,18 @@ damages the state or loses entries, and a false alarm would send an operator loo
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
+
+from kvstore.system.shortage import errno_in, is_io_error
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
 
 RULES = {
     "false alarm": (
-        "no scrub finds that replicas differ; no node repairs its state, or is said to have lost entries, unless a "
+        "no scrub finds that replicas differ; no node repairs its files, or is said to have lost entries, unless a "
         "fault has caused that"
     ),
 }
@@ -27,6 +30,13 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
         world.violation("false alarm", f"{machine.name} reports that replicas differ: {fields}")
     elif event == "repairing the damaged state" and not (machine.has_damaged_state or machine.is_rotten):
         world.violation("false alarm", f"no fault has damaged the state of {machine.name}, but {fields['reason']}")
+    elif event == "scrub failed" and not (machine.has_damaged_state or machine.explains_damage(fields["error"])):
+        if errno_in(fields["error"]) != errno.ENOSPC and not is_io_error(fields["error"]):
+            world.violation("false alarm", f"no fault has damaged {machine.name}, but {fields['error']}")
+    elif event == "rewriting a damaged file":
+        if not machine.explains_damage(fields["reason"]):
+            world.violation("false alarm", f"no fault has damaged {machine.name}, but {fields['reason']}")
+        world.counts.rewrites += 1
     elif event == "peer has lost entries":
         peer, raft = world.machines.get(fields["peer"]), machine.node and machine.node.raft
         if peer is not None and raft is not None and raft.term not in peer.terms_with_losses:

@@ -15,7 +15,14 @@ from collections.abc import Callable
 
 from google_crc32c import extend as crc32c
 
-from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RecordKind, decode_segment_header, seed_of
+from kvstore.raft.log.record_format import (
+    CONTINUED,
+    RECORD_HEADER_BYTES,
+    RESET_PAYLOAD,
+    RecordKind,
+    decode_segment_header,
+    seed_of,
+)
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
 from tests.campaigns.simulation.checks.ledger import Broken
@@ -111,6 +118,16 @@ class DurableLog:
         size_bytes = self._position - max(self._testified, self._entries_from)
         return self._path, range(self._offset - size_bytes, self._offset)
 
+    def locate(self, position: int) -> tuple[str, int] | None:
+        """Return the segment and the offset of a position, or None unless a later record proves that it was synced."""
+        self.refresh()
+        if position >= self._testified:
+            return None
+        name = f"{self.directory}/{position:020d}{_SUFFIX}"
+        path = max(path for path in self.files.durable_paths(self.directory + "/") if path <= name)
+        header, body_start = decode_segment_header(self.files.durable_read(path, 0, _CHUNK_BYTES))
+        return path, body_start + position - header.start_position
+
     def read_again(self) -> None:
         """Read the disk of a node that is down from the beginning. The node must start with all that is found."""
         self._begin()
@@ -182,7 +199,7 @@ class DurableLog:
             magic, kind, payload_bytes, in_batch, index, term, payload_checksum, checksum = _HEADER.unpack_from(
                 data, at
             )
-            if magic != _MAGIC:
+            if magic != _MAGIC or (kind, index) == (RecordKind.MARK, CONTINUED):  # that mark has no position of its own
                 return at, 0
             covered = data[at : at + _COVERED_BYTES] + _POSITION.pack(self._position)
             if crc32c(self._seed, covered) != checksum:
@@ -211,7 +228,8 @@ class DurableLog:
             self.terms.append(term)
             if payload[0] == EntryKind.MEMBERS:
                 self._configurations[index] = payload[1:]
-            self._found(index, term, payload)
+            if index > self.first or payload != RESET_PAYLOAD:  # a rewritten log may start with a placeholder
+                self._found(index, term, payload)
         elif kind == RecordKind.TERM:
             self.term, self.voted_for = term, payload.decode() if index else None
         elif kind == RecordKind.TRUNCATE:

@@ -3,6 +3,7 @@
 `Watch` puts a listener in front of a few methods of the node's own objects, and changes nothing else:
 
     the log        append, truncate_from, reset, set_term      what enters and leaves it
+                   rewrite, unload_before
     the engine     tick, deliver, deliver_ack, adopt_term      leadership and commit, after each of its steps
     the transport  send                                        what is promised to others, and whether the disk has it
     the machine    apply, restore, checkpoint                  what becomes state
@@ -63,6 +64,7 @@ class Watch:
         self.led_term = 0  # the last term in which this node led
         self.engine_commit = 0
         self.commit = 0
+        self.flushed = raft.machine.applied_index  # the durable state reaches at least this entry
         self.members_seen: Configuration | None = None  # the configuration that `check_members` last found right
         self.before_tick: Configuration | None = None  # the configuration when the present tick of the engine began
         self.voting_seen: object = None
@@ -164,6 +166,7 @@ class Watch:
     def _listen_to_log(self) -> None:
         wal: Any = self.wal
         append, truncate, reset, set_term = wal.append, wal.truncate_from, wal.reset, wal.set_term
+        rewrite, unload = wal.rewrite, wal.unload_before
 
         def appending(payload: bytes, index: int, term: int) -> None:
             append(payload, index, term)
@@ -182,7 +185,28 @@ class Watch:
             self._judge(self.setting_term, term, voted_for)
             set_term(term, voted_for)
 
+        def unloading(index: int) -> None:
+            self.flushed = index
+            unload(index)
+
+        def rewriting() -> None:
+            before, listeners = list(self.entries), (wal.append, wal.truncate_from)
+            wal.append, wal.truncate_from = append, truncate  # it is one atomic step, which is judged as a whole
+            self.disk.removals_made += 1
+            try:
+                rewrite()
+            finally:
+                wal.append, wal.truncate_from = listeners
+                self._judge(self.rewritten, before)
+
         wal.append, wal.truncate_from, wal.reset, wal.set_term = appending, truncating, resetting, setting_term
+        wal.rewrite, wal.unload_before = rewriting, unloading
+
+    def rewritten(self, before: list[tuple[bytes, int, int]]) -> None:
+        """Check that a rewrite has changed no entry, and has dropped only applied ones."""
+        first = min(self.wal.first_index, self.raft.machine.applied_index)
+        if self.entries != [entry for entry in before if entry[1] >= first]:
+            raise Broken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
 
     def appended(self, payload: bytes, index: int, term: int) -> None:
         entries = self.entries

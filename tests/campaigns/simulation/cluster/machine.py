@@ -311,12 +311,12 @@ class _Disk(FaultyFiles):
         inode.resize(size_bytes)
         inode.synced()
 
-    def remove_durably(self, directories: list[str]) -> None:
-        """Remove directories as an operator does, whom the faults of the node's process do not affect."""
-        inside = tuple(f"{directory}/" for directory in directories)
-        self.used_bytes -= sum(inode.size_bytes for path, inode in self._names.items() if path.startswith(inside))
+    def remove_durably(self, paths: list[str]) -> None:
+        """Remove files or directories as an operator does, whom the faults of the node's process do not affect."""
+        inside = tuple(f"{path}/" for path in paths)
+        self.used_bytes -= sum(inode.size_bytes for path, inode in self._names.items() if f"{path}/".startswith(inside))
         for names in (self._names, self._durable):
-            for path in [path for path in names if path.startswith(inside)]:
+            for path in [path for path in names if f"{path}/".startswith(inside)]:
                 del names[path]
         self._directories = {path for path in self._directories if not f"{path}/".startswith(inside)}
 
@@ -433,6 +433,8 @@ class Machine:
         self.is_rotten = False
         # A fault has damaged the state since the node last opened it. The node must repair it.
         self.has_damaged_state = False
+        # The segment that `log rot` has damaged last, and whether the state makes the damaged bytes redundant.
+        self.damaged_segment, self.is_damage_redundant = "", False
         # The terms in which its leader may find that it has lost entries.
         self.terms_with_losses: set[int] = set()
         # The node was removed from the cluster. It may still run, and is switched off some time later.
@@ -447,11 +449,22 @@ class Machine:
     @property
     def is_intact(self) -> bool:
         """Whether no fault has destroyed or damaged anything on the disk."""
-        return not (self.is_broken or self.is_rotten or self.has_damaged_state)
+        return not (self.is_broken or self.is_rotten or self.has_damaged_state or self.has_damaged_log)
+
+    @property
+    def has_damaged_log(self) -> bool:
+        """Whether the damaged segment still exists, or could return after a power loss."""
+        return self.damaged_segment in self.files._durable
+
+    def explains_damage(self, report: str) -> bool:
+        """Return whether a fault explains a report of damage outside the state."""
+        return self.is_rotten or bool(self.damaged_segment and self.damaged_segment in report)
 
     @property
     def awaits_repair(self) -> bool:
-        """Whether its state is still damaged. An ordinary snapshot may also have replaced it."""
+        """Whether its log or state is still damaged. Compaction or an ordinary snapshot may also end that."""
+        if not self.is_broken and self.has_damaged_log and self.files.exists(self.damaged_segment):
+            return True
         if self.is_broken or not self.has_damaged_state:
             return False
         return self.node is None or self.node.raft.failure is not None or bool(self.storage.damaged_files())
@@ -552,10 +565,12 @@ class Machine:
         world = self.world
         world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
         may_give_up = {
-            "state_damaged": len(self.quarantined()) >= REPAIRS_MAX,
+            "state_damaged": sum(folder[-1].isdigit() for folder in self.quarantined()) >= REPAIRS_MAX,
             "removed_from_cluster": world.checks.newest_id(self.name) in world.checks.ledger.removed,
         }
-        if error.code not in self.expected_failures and not (self.has_damaged_state and may_give_up.get(error.code)):
+        is_log_lost = self.has_damaged_log and (self.has_damaged_state or not self.is_damage_redundant)
+        is_expected = error.code in self.expected_failures or (error.code == "wal_damaged" and is_log_lost)
+        if not is_expected and not (self.has_damaged_state and may_give_up.get(error.code)):
             world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
         self._gone(silently=False)
         self.files.kill()
@@ -636,6 +651,9 @@ class Machine:
         def failed(error: KvError) -> None:
             if error is node._lost:
                 self.world.later(0.0, gave_up, error)
+            elif isinstance(error, StateDamaged) and error.replacement:
+                self.world.counts.online_repairs += 1
+                self.world.heard(self, "replacing the state")
 
         def gave_up(error: KvError) -> None:
             if self.node is not node:

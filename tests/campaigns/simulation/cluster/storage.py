@@ -17,7 +17,7 @@ the other storages. All data is in memory. The files hold it durably:
 - The files belong to a process. After its end (`generation` has changed), every call raises `StorageFailed(EBADF)`.
 
 Reads come from memory, so damage is noticed when the storage is opened, by `verify`, and by a flush that replaces the
-older files. A read-only open notices only files that cannot be read at all, and a checkpoint inherits damage unnoticed.
+older files. A checkpoint inherits damage unnoticed, and opening it read-only does not notice that either.
 That is like RocksDB, which checks a block only when it is read, and whose checkpoints link to its own files.
 """
 
@@ -111,7 +111,7 @@ class FileStorage(InMemory):
         self._check("flushing")
         if not self._unflushed:
             return
-        whole = self._next - self._first >= PARTS_MAX
+        whole = self._next - self._first >= PARTS_MAX and not self.damage  # known damage pauses compactions
         if whole:
             self.verify()
         steps, self._unflushed = self._unflushed, []
@@ -224,7 +224,8 @@ class FileStorage(InMemory):
         except OSError as error:
             raise _failed(f"reading {name}", error) from error
         body = raw[_CHECKSUM_BYTES:]
-        if not body.startswith(_MAGIC) or not (self._read_only or _has_its_checksum(raw)):
+        is_latent = self._read_only and raw.startswith(_checksum(b""))  # inherited by a checkpoint
+        if not body.startswith(_MAGIC) or not (is_latent or _has_its_checksum(raw)):
             raise _damaged(self._path, f"the checksum of {number}.part is wrong")
         try:
             content = _decode(body[len(_MAGIC) :])

@@ -30,7 +30,7 @@ from kvstore.client.transport.url import Credentials
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
-from kvstore.raft import engine, flush
+from kvstore.raft import engine, flush, preflight
 from kvstore.raft import node as raft_node
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
@@ -41,7 +41,6 @@ from kvstore.redis.gateway.scripts import mirror
 from kvstore.redis.storage import counts as redis_counts
 from kvstore.redis.storage import elements as redis_elements
 from kvstore.redis.storage import table as redis_table
-from kvstore.server import identity
 from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
@@ -142,8 +141,9 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         # Larger than any entry of the workloads, because the engine would split larger ones.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 2048]) * 1024),
         (raft_node, "Wal", SmallWal),
+        (preflight, "Wal", SmallWal),
         (repair, "Wal", SmallWal),
-        (identity, "SEGMENT_BYTES", segment_bytes),
+        (write_ahead_log, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
         (write_ahead_log, "DROPPED_AT_ONCE_MAX", chance.choice([8, 8192])),
@@ -358,7 +358,7 @@ class World:
             self.retire(machine.name)
         damaged = " ".join(machine.name for machine in self.machines.values() if machine.awaits_repair)
         repair_began_s = self.time.now_s
-        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} find and repair the damage in their state")
+        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} find and repair the damage in their files")
         began_s += self.time.now_s - repair_began_s
         while True:
             if self.time.now_s > began_s + REPAIR_S:
@@ -416,8 +416,8 @@ class World:
     def _revive_all(self) -> None:
         for machine in self.machines.values():
             failure = machine.node.raft.failure if machine.node is not None else None
-            # After a full disk, a hang or damage, a node comes back by itself.
-            if failure is not None and not (isinstance(failure, StorageFailure) and failure.lacks):
+            # After any storage failure, a node comes back by itself.
+            if failure is not None and not isinstance(failure, StorageFailure):
                 machine.switch_off()
             if machine.process is None and not machine.is_broken:
                 machine.boot()

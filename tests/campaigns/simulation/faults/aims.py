@@ -84,6 +84,7 @@ AIMS: dict[str, Aim] = {
     "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
     "rotting senders": _short("bit rot, needless snapshot", 6, 0.3, limits=_NO_FLUSH),
     "latent damage": _short("bit rot", 3, 0.5, limits=_NO_FLUSH),
+    "stopped repairs": _short("bit rot", 12, 0.3, limits=_SHORT_LOG | {"FLUSH_REQUESTS": 120}),
     "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
     "renamed pointers": _short(
         "stop behind a rename, isolate", 25, 0.3, weights={"stop behind a rename": 6},
@@ -98,6 +99,8 @@ AIMS: dict[str, Aim] = {
     "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
     "lost tails": _short("corrupt last batch, disk rollback", 20, 1.0),
     "truncated segments": _short("truncated segment", 5, 1.0),
+    "lost segments": _short("lost segment", 5, 1.0, limits=_NO_FLUSH | {"SEGMENT_BYTES": 4096}),
+    "rotting logs": _short("log rot", 12, 0.3, limits={"FLUSH_REQUESTS": 40, "LOG_TAIL_BYTES": 1 << 20}),
     "stalled disks": _short("stalled leader", 17, 0.3),
     # --- time
     "wrong clocks": Aim(("clock jump", "graceful transfer", "kill", "restart")),

@@ -62,10 +62,12 @@ FAULTS: dict[str, float] = {
     "corrupt last batch": 1,
     "disk rollback": 1,
     "truncated segment": 0.5,
+    "lost segment": 0.5,
     "failing sync": 1,
     "full disk": 1,
     "flipped byte": 1,
-    "bit rot": 1,
+    "bit rot": 2,
+    "log rot": 2,
     "slow apply": 1,
     "clock jump": 1,
     "compaction": 1,
@@ -140,6 +142,8 @@ JUNK_MESSAGES, JUNK_S = 12, 0.5
 INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
 # A repair receives the files of a snapshot, and then moves the damaged ones away.
 REPAIR_OPERATIONS = 30
+# Closing the log and swapping in a replacement; recording the damage and rewriting the log.
+SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
 # How long a machine may run before it loses power again; and the time until a removal has reached the disk.
 REPRIEVE_S, MOMENT_S = 1.0, 0.01
 # In this fault a process stalls at some of its clock readings: the number of readings (a few busy seconds), the share
@@ -321,7 +325,7 @@ class Nemesis:
         if kind == "full disk":
             self._tell("no space was found", name=machine.name)
             self.world.later(self._some_time_s(), self._free_space, machine)
-        elif kind == "failing sync":
+        elif kind == "failing sync" and self.chance.random() < 0.3:  # otherwise the node reopens its files by itself
             self._restart_failed(machine)
 
     # --- choices ------------------------------------------------------------------------------------------------------
@@ -481,7 +485,7 @@ class Nemesis:
     def booted(self, machine: Machine) -> None:
         """Keep the last messages that arrive at this node, if this run may deliver them again."""
         if machine in self._truncated:
-            self.world.violation("starts again", f"{machine.name} starts although its last segment was truncated")
+            self.world.violation("starts again", f"{machine.name} starts although its last segment is short or lost")
         node = machine.node
         if node is not None:
             self.booted_rare(machine)
@@ -806,6 +810,38 @@ class Nemesis:
             victim.files.remove_durably(victim.quarantined())
         if self.chance.random() < 0.3:
             self.world.ambush("repairing", lambda machine: self._stop_soon(machine, REPAIR_OPERATIONS, ""))
+        if self.chance.random() < 0.5:
+            self.world.ambush("replacing the state", lambda machine: self._stop_soon(machine, SWAP_OPERATIONS, ""))
+
+    def _log_rot(self) -> bool:
+        """Flip a bit in a synced entry of a running node, which must rewrite or compact its log. If it restarts first,
+        it may refuse to start, unless the bit is in the payload of a flushed entry."""
+        victim, chance = self._victim(), self.chance
+        if victim is None or "down" in victim.faults() or not victim.is_intact:
+            return False
+        watch = self.world.checks.watches[victim.name]
+        if not watch.alive or len(watch.entries) < 2:
+            return False
+        at = chance.randrange(1, len(watch.entries))  # the first entry may be a placeholder
+        payload, index, _ = watch.entries[at]
+        in_payload = chance.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
+        is_redundant = in_payload >= 0 and index <= watch.flushed
+        place = watch.disk.locate(watch.wal._positions[at] + record_format.RECORD_HEADER_BYTES + in_payload)
+        if place is None or not (is_redundant or self._may_break(victim)):
+            return False
+        (path, offset), bit = place, chance.randrange(8)
+        before = victim.files.read(path)
+        victim.files.flip(path, offset, bit)
+        if victim.files.read(path) == before:  # the next sync would overwrite this sector
+            victim.files.flip(path, offset, bit)
+            return False
+        victim.damaged_segment, victim.is_damage_redundant = path, is_redundant
+        self._tell("a bit flips in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
+        if chance.random() < 0.5:
+            self.world.ambush("rewriting", lambda machine: self._stop_soon(machine, REWRITE_OPERATIONS, ""))
+        if is_redundant and chance.random() < 0.5:
+            self._lose_power(victim)
+        return True
 
     def _corrupt_last_batch(self) -> bool:
         """Flip a bit in the entries that a node has synced last. It takes them for a torn write, and cuts them off."""
@@ -868,10 +904,34 @@ class Nemesis:
         size_bytes = self.chance.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
         self._tell("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
         victim.files.truncate_durably(path, size_bytes)
+        self._expect_refusal(victim)
+        return True
+
+    def _lost_segment(self) -> bool:
+        """Delete the newest segment after the mark that announces it has reached the disk. The node must not start."""
+        victim = self._victim()
+        if victim is None or not victim.is_intact or not self._may_break(victim):
+            return False
+        log, files = self.world.checks.watches[victim.name].disk, victim.files
+        paths = [f"{log.directory}/{name}" for name in sorted(files.list_dir(log.directory)) if name.endswith(".wal")]
+        start = record_format.decode_segment_header(files.read(paths[-1]))[0].start_position
+        seed, kind = record_format.seed_of(log.node_id), record_format.RecordKind.MARK
+        mark = record_format.encode_record_header(seed, kind, start, start, record_format.CONTINUED, 0, b"")
+        if len(paths) < 2 or paths[-1] not in files._durable or mark not in files.read(paths[-2]):
+            return False
+        victim.kill()
+        self._tell("a segment is lost", name=victim.name, path=paths[-1])
+        files._durable[paths[-2]].synced()
+        files.crash()
+        files.remove_durably(paths[-1:])
+        self._expect_refusal(victim)
+        self._boot_later(victim, self._some_time_s())
+        return True
+
+    def _expect_refusal(self, victim: Machine) -> None:
         victim.is_rotten = True
         victim.expected_failures.add("wal_damaged")
         self._truncated.add(victim)
-        return True
 
     # --- clocks, history ----------------------------------------------------------------------------------------------
 
@@ -1388,7 +1448,7 @@ class Nemesis:
 
     def _listen_for_snapshots(self, machine: Machine) -> None:
         assert machine.node is not None
-        receiver: Any = machine.node.raft._snapshots._receiver  # type: ignore[attr-defined]
+        receiver: Any = machine.node.raft._snapshots.receiver  # type: ignore[attr-defined]
         verify = receiver._verify
 
         def verifying(partial: Any) -> list[int]:

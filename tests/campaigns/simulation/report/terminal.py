@@ -34,6 +34,8 @@ ROWS = (
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
     ("repairs", "repairs of a damaged state"),
+    ("online_repairs", "replacements received while serving"),
+    ("rewrites", "rewrites of a damaged log"),
     ("resends", "resends of lost entries"),
     ("scrubs", "scrubs"),
     ("membership_changes", "membership changes"),

@@ -4,6 +4,7 @@ D11, D15, D17 to D19, D31)."""
 from __future__ import annotations
 
 from kvstore.raft.engine import _WalJournal
+from kvstore.raft.integrity import Integrity
 from kvstore.raft.log import record_format
 from kvstore.raft.log import wal as wal_module
 from kvstore.raft.log.wal import Wal
@@ -122,6 +123,30 @@ def damage_is_cut_off(patches: Patches) -> None:
         ("if (proof := _find_proof(seed, data, offset, position)) is not None:", "proof = 0\n    if False:"),
         also=(wal_module,),
     )
+
+
+@mutant("D34a", aim="rotting logs")
+def redundant_damage_is_refused(patches: Patches) -> None:
+    """A log with a damaged payload is not opened, although the state contains that entry."""
+    patches.rewrite(record_format, "read_records", ("found.index <= applied_index", "False"), also=(wal_module,))
+
+
+@mutant("D34b", aim="rotting logs")
+def scrub_skips_the_log(patches: Patches) -> None:
+    """A scrub does not read the log, so damage stays in it until the next start."""
+    patches.rewrite(Integrity, "_verify", ("verify_log(is_cancelled)", '""'))
+
+
+@mutant("D34c", aim="rotting logs")
+def rewrite_is_not_atomic(patches: Patches) -> None:
+    """A rewrite removes the old segments before the new one is durable."""
+    patches.rewrite(Wal, "rewrite", ("self.truncate_from(0)", "self.truncate_from(0); self._remove(self._obsolete)"))
+
+
+@mutant("D35", aim="lost segments")
+def lost_segment_is_accepted(patches: Patches) -> None:
+    """A log is opened although its last segment says that another one follows."""
+    patches.rewrite(Wal, "_load", ("record.index == CONTINUED", "False"))
 
 
 @mutant("D6a", aim="flipped bytes")

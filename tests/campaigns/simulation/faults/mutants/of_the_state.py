@@ -62,13 +62,13 @@ def snapshot_carries_damage(patches: Patches) -> None:
 @mutant("D32b", aim="latent damage")
 def damaged_node_goes_on(patches: Patches) -> None:
     """A node that has found damage in its state keeps serving, and never repairs it."""
-    patches.rewrite(RaftNode, "_check_disks", ("if self.machine.damage:", "if False:"))
+    patches.rewrite(RaftNode, "_check_damage", ("self._request_repair(now)", "pass"))
 
 
 @mutant("D32c", aim="latent damage")
 def scrub_reads_no_files(patches: Patches) -> None:
     """A scrub does not verify the files, so damage that no read hits stays unnoticed."""
-    patches.rewrite(Scrub, "_verify", ("self._raft.verify_state()", "pass"))
+    patches.rewrite(Scrub, "_verify", ("self._raft.verify_files()", "pass"))
 
 
 @mutant("D33a", aim="latent damage")
@@ -78,12 +78,18 @@ def repair_forgets_the_vote(patches: Patches) -> None:
         Repair,
         "__init__",
         (
-            "    self._asked = self._sender =",
+            "    self._requests =",
             '    files.remove_tree(f"{data_dir}/wal")\n'
             '    Wal.open(files, f"{data_dir}/wal", node_id=wal.node_id).close()\n'
-            "    self._asked = self._sender =",
+            "    self._requests =",
         ),
     )
+
+
+@mutant("D33g", aim="stopped repairs")
+def replacement_is_swept_away(patches: Patches) -> None:
+    """A serving node treats the replacement of its damaged state as a leftover, and removes it before the swap."""
+    patches.rewrite(RaftNode, "_replace_state", ("self._state_directory.retain(path)", "pass"))
 
 
 # --- flushes ----------------------------------------------------------------------------------------------------------
