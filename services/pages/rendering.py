@@ -58,7 +58,8 @@ _PAGE_SCRIPT: Final = _script("page.js")
 _SCRIPT: Final = _script("live.js")
 # The form may have a field named "submit", which would hide the method.
 _RETRY_SCRIPT: Final = (
-    "const f=document.forms[0];setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
+    "const f=document.forms[0];f.firstChild.hidden=false;"
+    "setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
 )
 _SCRIPT_HASHES: Final = " ".join(
     f"'sha256-{base64.b64encode(hashlib.sha256(one.encode()).digest()).decode()}'"
@@ -153,9 +154,12 @@ def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Respons
     return web.Response(body=body, status=status, headers=_GZIP_HEADERS if is_gzip else _HEADERS)
 
 
-def waiting_response(visit: Visit, status: int, retry_s: int, form: Mapping[str, str]) -> web.Response:
+def waiting_response(
+    visit: Visit, status: int, retry_s: int, form: Mapping[str, str], wait_s: float, is_scarce: bool
+) -> web.Response:
     """Return the waiting page. After `retry_s` seconds it sends `form`, or if that is empty, loads its address."""
-    response = View("waiting.html", status=status, retry_s=retry_s, form=form).response(visit, status)
+    view = View("waiting.html", status=status, retry_s=retry_s, form=form, wait_s=wait_s, is_scarce=is_scarce)
+    response = view.response(visit, status)
     response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
     if not form:
         response.headers["Refresh"] = f"{retry_s}; url={visit.link()}"

@@ -32,6 +32,7 @@ import asyncio
 import hmac
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial
 from typing import Final
@@ -180,11 +181,16 @@ class Router:
                 self._cookies.write(response, visit.memory, is_secure=is_secure, sent=sent_cookies(request))
 
         response: web.StreamResponse
+        reservation = ExitStack()
         try:
             self._check_request(request, (*_READS, "POST"))
             if request.method == "POST":  # first, so that a slow sender holds no slot, and a forged form is not resent
                 await self._read_form(page, visit)
-            stage = _stage_of(page, visit)
+            stage = _stage_of(page, visit, self._room)
+            if stage is Stage.NEW_CART:
+                await self._room.enter_new_cart(visit)
+            if page.stage is Stage.ORDER and request.method == "POST" and visit.text("then") != "update":
+                reservation.enter_context(self._room.ordering(visit))
             if visit.token_expires_soon or not _uses_cache(page, visit):
                 await self._room.enter(request, stage, request[NOTES].caller_id)
             if "held" in visit.form and (held := held_form(visit)) is not None:
@@ -204,12 +210,13 @@ class Router:
                 response = await self._sent.once(visit, partial(self._respond_in_turn, page, visit, stage))
             else:
                 response = await self._respond(page, visit)
-            if stage is Stage.NEW_CART and request.method == "POST" and response.status == 303:
-                self._room.keep_position(request, response)
         except MustWait as wait:
             return self._room.page(visit, wait)
         except Exception as error:
             response = _failure(visit, _refusal_of(error, visit))
+        finally:
+            reservation.close()
+        self._room.drop_used_ticket(request, response)
         remember(response)
         return response
 
@@ -320,8 +327,8 @@ def _uses_cache(page: Page, visit: Visit) -> bool:
     return _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order)
 
 
-def _stage_of(page: Page, visit: Visit) -> Stage | None:
-    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a cart or
+def _stage_of(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
+    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a pass or
     an order, so nobody advances by asking for a later page first."""
     if visit.is_staff:
         return None
@@ -334,7 +341,8 @@ def _stage_of(page: Page, visit: Visit) -> Stage | None:
         return Stage.ACCOUNT
     if page.stage not in (Stage.ORDER, Stage.CART) or _is_shared(page, visit.request):
         return Stage.PAGE if page.shared is not None else page.stage
-    if not visit.memory.cart_units:
+    is_addition = page.shared is not None  # the form of a product page
+    if is_addition or not room.has_pass(visit, is_order=is_form and page.stage is Stage.ORDER):
         return Stage.NEW_CART
     return page.stage if is_form else Stage.CART
 

@@ -1,8 +1,9 @@
 """Admits visitors (`shared/http/admission.py`), and shows the others a waiting page that retries by itself.
 
 A visitor's position is the time of first arrival, which a **ticket** keeps: a signed cookie that any process can read.
-It is bound to the visitor's address, so it cannot be handed around. It also says when the next attempt is due. An
-earlier attempt is delayed and gets the waiting page again, so reloading gains nothing and costs the shop little.
+It is bound to the visitor's address and stage, and says when the next attempt is due, so reloading gains nothing.
+A new cart that is admitted trades its ticket for a pass (`visitor/checkout_pass.py`). Each process remembers which
+tickets and passes it has seen used.
 
 The ticket is not one of `sent_cookies`, so its holder still gets cached pages, and it is never set on such a page.
 """
@@ -13,14 +14,20 @@ import asyncio
 import hmac
 import re
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from aiohttp import web
+from cachetools import TTLCache
 
-from services.pages.rendering import waiting_response
+from services.contracts.carts import QuoteBody
+from services.pages.rendering import View, waiting_response
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.checkout_pass import VALID_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure
 from services.pages.visitor.visit import Site, Visit
-from services.shared.http.admission import GATE, WAIT_S, Overloaded, Stage
+from services.shared.http.admission import GATE, LATE_S, WAIT_S, Overloaded, Stage
 from services.shared.http.client_addresses import counted_client, limited_client
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
@@ -31,21 +38,26 @@ from services.shared.problems import Problem
 
 SLOTS: Final = 32  # enough to keep a process busy while requests wait for the store. 16 was no fairer in a crowd
 WAITED: Final = "waited"  # the field that marks a form which has lost its password in the queue
-_TICKET_S: Final = 600  # after its attempt was due. That leaves time to type an address
-_TICKET: Final = re.compile(r"(?:^|; ?)queue=(([0-9]{13})\.([0-9]{13})\.([0-9]))\.([0-9a-f]{24})")
+_TICKET: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
+_USED_MAX: Final = 100_000  # tickets, and passes. That is more than a process admits while one is valid
+_STOCK_FRESH_S: Final = 1.0  # stock returns when a reservation expires, so "sold out" must not last
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
-_DELAY_MAX_S: Final = 5.0  # a person who has pressed reload should not think that the shop is down
+_READING_S: Final = 5.0  # a reload this soon after the waiting page is delayed, because more will probably follow
+_DELAY_MAX_S: Final = 30.0  # half of the proxies' timeout
 _DELAYED_MAX: Final = 4096  # requests. Each has only a connection and its form
 
 
 class _Ticket(NamedTuple):
     arrived_s: float
-    due_s: float
-    stage: int
+    stage: float
+    due_s: float = 0.0  # 0 for a visitor who has just arrived
+    shown_s: float = 0.0
+    turn_s: float = 0.0
+    ahead: float = 0
 
 
 class MustWait(Exception):
-    """A request was not admitted. `status` is 503, or 429 if its client is over the rate limit."""
+    """A request was not admitted. `status` is 503, 429 if its client is over the rate limit, or 409 if sold out."""
 
     def __init__(self, status: int, retry_s: int, ticket: _Ticket | None) -> None:
         self.status, self.retry_s, self.ticket = status, retry_s, ticket
@@ -58,46 +70,109 @@ class WaitingRoom:
         self._site = site
         self._limit = limit
         self._delayed = asyncio.Semaphore(min(_DELAYED_MAX, connections_max() // 4))
+        self._reading_stock = asyncio.Lock()
+        self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, VALID_S)
+        self._order_keys: TTLCache[float, int] = TTLCache(_USED_MAX, VALID_S)  # by pass: a hash of its order's key
 
-    async def enter(self, request: web.Request, stage: Stage | None, user_id: int | None = None) -> None:
-        """Wait until a request may cause work, unless it has a slot already. Without a `stage`, only the rate limit
-        applies. Raises `MustWait`."""
-        if request[NOTES].release_slot is not None:
+    def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
+        """Return whether the visitor's cart has passed the queue. The retry of an order can still use its pass."""
+        held, key = visit.memory.checkout_pass, hash(visit.text("key"))
+        if held is None or not held.is_valid or self._order_keys.get(held.arrived_s, key) != key:
+            return False
+        return not is_order or held.covers(visit.form)
+
+    @contextmanager
+    def ordering(self, visit: Visit) -> Iterator[None]:
+        """Reserve the visitor's pass for this order, so that a copy of the cookie cannot use it for another."""
+        held = visit.memory.checkout_pass
+        if held is None or held.arrived_s in self._order_keys:
+            yield
             return
-        is_counted = stage is None or stage.is_rate_limited
-        client = limited_client(request, user_id) if is_counted else None
-        ticket, now_s = self._ticket(request), time.time()
-        if ticket.stage == stage and now_s < ticket.due_s - _CLOCKS_DIFFER_S:
-            await self._delay(request, min(ticket.due_s - now_s, _DELAY_MAX_S))
-            raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, None)
+        self._order_keys[held.arrived_s] = hash(visit.text("key"))
+        try:
+            yield
+        finally:
+            if visit.memory.checkout_pass is not None:  # no order was placed
+                self._order_keys.pop(held.arrived_s, None)
+
+    async def enter_new_cart(self, visit: Visit) -> None:
+        """Like `enter`, but report goods that are sold out instead of queuing for them, and issue a pass."""
+        request = visit.request
+        units = await self._units(visit) if time.time() - request.app[GATE].refused_s < LATE_S else None
+        if units == 0:
+            raise MustWait(409, 0, None)
+        arrived_s = await self.enter(request, Stage.NEW_CART, request[NOTES].caller_id, units)
+        if visit.form or visit.memory.cart_units or visit.user is not None:  # an empty cart needs no cookie
+            visit.memory.checkout_pass = CheckoutPass(arrived_s, time.time())
+
+    async def _units(self, visit: Visit) -> int | None:
+        """Return the stock of the form's SKU, if a recent cart contained it. One request refreshes it for all."""
+        sku, now_s = visit.text("sku"), time.monotonic()
+        units, read_s = visit.stock.get(sku, (None, now_s))
+        if now_s - read_s > _STOCK_FRESH_S and not self._reading_stock.locked():
+            async with self._reading_stock:
+                units = None
+                with suppress(Refusal):  # the visitor then queues as usual
+                    quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
+                    units = quote.decoded(QuoteBody).lines[0].available
+                visit.stock[sku] = units, now_s
+        elif units == 0 and now_s - read_s > _STOCK_FRESH_S + WAIT_S:
+            return 1  # too old to turn anybody away, but a reason to retry soon
+        return units
+
+    async def enter(
+        self, request: web.Request, stage: Stage | None, user_id: int | None = None, units: int | None = None
+    ) -> float:
+        """Wait until a request may cause work, unless it has a slot already, and return its time of first arrival.
+        Without a `stage`, only the rate limit applies. Raises `MustWait`."""
+        sent, now_s = self._ticket(request), time.time()
+        ticket = sent if sent is not None and sent.stage == stage else _Ticket(now_s, stage or 0)
+        if request[NOTES].release_slot is not None:
+            return ticket.arrived_s
+        if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
+            if now_s - ticket.shown_s < _READING_S:
+                await self._delay(request, min(ticket.due_s - now_s, _DELAY_MAX_S))
+            raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
+        client = limited_client(request, user_id) if stage is None or stage.is_rate_limited else None
         limit = self._limit if client is not None else None
         try:
             if limit is not None:
                 limit.take(client)
             if stage is not None:
-                await request.app[GATE].enter(request, stage, ticket.arrived_s)
+                await request.app[GATE].enter(request, stage, ticket.arrived_s, units)
         except Overloaded as refusal:
             if limit is not None:
                 limit.give_back(client)
-            ticket = _Ticket(ticket.arrived_s, time.time() + refusal.retry_s, stage or 0)
-            raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE else ticket) from None
+            now_s = time.time()
+            arrived_s = now_s if refusal.is_greedy else ticket.arrived_s  # or a flood could keep a ticket alive
+            renewed = _Ticket(
+                arrived_s, ticket.stage, now_s + refusal.retry_s, now_s, now_s + refusal.wait_s, refusal.ahead
+            )
+            is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
+            raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
         except Problem as problem:
             await self._delay(request, WAIT_S)  # otherwise a flood would come straight back
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None) from None
+        if ticket is sent:
+            if ticket.arrived_s in self._used_tickets:  # a copy was waiting at the same time
+                raise MustWait(503, 0, None)
+            self._used_tickets[ticket.arrived_s] = True
+        return ticket.arrived_s
 
-    def keep_position(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Give a ticket to a visitor who has begun a cart, so that the arrival also counts at the checkout. A valid one
-        is not renewed: otherwise a bot could age its ticket before a sale."""
-        if not (ticket := self._ticket(request)).due_s:
-            self._set(request, response, ticket._replace(due_s=ticket.arrived_s))
+    def drop_used_ticket(self, request: web.Request, response: web.StreamResponse) -> None:
+        if "queue=" in request.headers.get("Cookie", "") and self._ticket(request) is None:
+            response.del_cookie("queue")
 
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
         """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
         with a password is resubmitted without it, and marked so that it is only shown again."""
+        if wait.status == 409:
+            return View("waiting.html", status=wait.status).response(visit, wait.status)
         form = {name: value for name, value in visit.form.items() if not visit.is_secret(name)}
-        response = waiting_response(
-            visit, wait.status, wait.retry_s, {WAITED: "1", **form} if visit.has_secret else form
-        )
+        form = {WAITED: "1", **form} if visit.has_secret else form
+        wait_s, ahead = (wait.ticket.turn_s - time.time(), wait.ticket.ahead) if wait.ticket else (0, 0)
+        units, _ = visit.stock.get(visit.text("sku"), (None, 0))
+        response = waiting_response(visit, wait.status, wait.retry_s, form, wait_s, units is not None and ahead > units)
         if wait.ticket is not None:
             self._set(visit.request, response, wait.ticket)
         return response
@@ -108,20 +183,20 @@ class WaitingRoom:
                 with request.app[STATE].waiting(request):
                     await asyncio.sleep(delay_s)
 
-    def _ticket(self, request: web.Request) -> _Ticket:
-        """Return the request's ticket if that is valid, and otherwise one for a visitor who has just arrived."""
-        now_s, found = time.time(), _TICKET.search(request.headers.get("Cookie", ""))
-        if found is not None and hmac.compare_digest(found[5], self._signature(request, found[1])):
-            ticket = _Ticket(int(found[2]) / 1000, int(found[3]) / 1000, int(found[4]))
-            if abs(now_s - ticket.due_s) < _TICKET_S:
-                return ticket
-        return _Ticket(now_s, 0.0, Stage.NEW_CART)
+    def _ticket(self, request: web.Request) -> _Ticket | None:
+        """Return the request's ticket, unless it is missing, forged, overdue or used."""
+        match = _TICKET.search(request.headers.get("Cookie", ""))
+        if match is None or not hmac.compare_digest(match[2], self._signature(request, match[1])):
+            return None
+        ticket = _Ticket(*map(float, match[1].split("-")))
+        return ticket if time.time() < ticket.due_s + LATE_S and ticket.arrived_s not in self._used_tickets else None
 
     def _set(self, request: web.Request, response: web.StreamResponse, ticket: _Ticket) -> None:
-        text = f"{ticket.arrived_s * 1000:.0f}.{ticket.due_s * 1000:.0f}.{ticket.stage:d}"
-        value, secure = f"{text}.{self._signature(request, text)}", needs_secure(request, self._site.public_url)
-        response.set_cookie("queue", value, max_age=_TICKET_S, httponly=True, samesite="Lax", secure=secure)
+        text = "-".join(str(float(field)) for field in ticket._replace(shown_s=time.time()))
+        value, secure = f"{text}_{self._signature(request, text)}", needs_secure(request, self._site.public_url)
+        max_age = round(ticket.due_s - time.time()) + LATE_S
+        response.set_cookie("queue", value, max_age=max_age, httponly=True, samesite="Lax", secure=secure)
 
     def _signature(self, request: web.Request, text: str) -> str:
         key = newest(self._site.secret).splitlines()[0].encode()
-        return hmac.digest(key, f"ticket {counted_client(request)} {text}".encode(), "sha256").hex()[:24]
+        return hmac.digest(key, f"position {counted_client(request)} {text}".encode(), "sha256").hex()[:24]

@@ -10,24 +10,25 @@ import time
 from typing import Final
 
 from aiohttp import web
-from cachetools import TTLCache
+from cachetools import TLRUCache
 
 from services.shared.api.endpoints import Endpoint
-from services.shared.http.admission import BACKLOG_KNOWN_S, GATE, Overloaded, Stage
+from services.shared.http.admission import BACKLOG_KNOWN_S, GATE, LATE_S, Overloaded, Stage
 from services.shared.http.client_addresses import client_of
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
 _ORDERS: Final = ("/v1/orders", "/v1/guest-orders")
 _REFUSED_MAX: Final = 50_000  # some 15 MB. With more, the oldest ones lose their position
-_REFUSED_KEPT_S: Final = 600  # as long as a ticket of the pages
 
 
 class OrderAdmission:
     """Make one per process."""
 
     def __init__(self) -> None:
-        # When a refused request first arrived, by the hash of its idempotency key.
-        self._arrivals: TTLCache[int, float] = TTLCache(_REFUSED_MAX, _REFUSED_KEPT_S)
+        # When a rejected request first arrived, and its retry interval, by the hash of its path and idempotency key.
+        self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
+            _REFUSED_MAX, lambda _, position, now_s: now_s + position[1] + LATE_S
+        )
         self._backlog_s = self._backlog_until_s = 0.0  # of the pages
 
     def stage_of(self, declared: Endpoint) -> Stage:
@@ -50,13 +51,13 @@ class OrderAdmission:
             if backlog_s:
                 self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_KNOWN_S
             return
-        arrived_s = self._arrivals.get(hash(key), now_s)
+        arrived_s = self._arrivals.pop(name := hash((request.path, key)), (now_s, 0))[0]
         is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDERS
         try:
             if is_behind_queue and (left_s := arrived_s + self._backlog_s - now_s) > 0:
                 raise Overloaded(left_s)
             await request.app[GATE].enter(request, stage, arrived_s)
-        except Overloaded:
-            if key is not None:
-                self._arrivals[hash(key)] = arrived_s
+        except Overloaded as refusal:
+            if key is not None and not refusal.is_greedy:
+                self._arrivals[name] = arrived_s, refusal.retry_s
             raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from typing import Final
 
 from services.contracts.addresses import COUNTRIES
@@ -60,7 +61,12 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
         if not is_told and visit.memory.country in ("", visit.text("quoted_country")):  # not for another country
             visit.say(REFUSALS[cart.problem])
         return await _priced_cart(visit)
-    return cart if cart is not None and cart.lines else None
+    if cart is None or not cart.lines:
+        return None
+    visit.stock.update((line.sku, (line.available, time.monotonic())) for line in cart.lines if line.product_id)
+    if visit.memory.checkout_pass is not None:
+        visit.memory.checkout_pass.note_priced(cart)
+    return cart
 
 
 async def read_countries(visit: Visit) -> CountriesBody:
@@ -159,6 +165,8 @@ async def update(visit: Visit) -> str | None:
     accepted = set() if visit.text("then") or visit.text("remove") else changed
     removed = {sku: 0 for sku, quantity in wanted.items() if not quantity}
     others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
+    if visit.memory.checkout_pass is not None:
+        visit.memory.checkout_pass.note_removal(held, held.keys() - removed)
     for quantities in filter(None, (removed, others)):  # a refusal must not keep a removed product
         cart = await _set_lines(visit, cart, quantities)
     if visit.text("country") in COUNTRIES and visit.text("country") != visit.text("quoted_country"):

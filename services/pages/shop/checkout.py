@@ -162,6 +162,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     memory = visit.memory  # another tab may have added more to the cart of a guest
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
+    memory.checkout_pass = None
     visit.say(N_("Thank you! Your order has been placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         saved = None

@@ -31,6 +31,7 @@ from msgspec import Struct, field
 
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, escaped
 from services.contracts.orders import LINES_MAX
+from services.pages.visitor.checkout_pass import CheckoutPass
 from services.shared.auth.tokens import Role
 from services.shared.private_files import Renewed, newest
 from services.shared.serving.serve import is_loopback
@@ -87,6 +88,7 @@ class Memory(Struct):
     coupon: str = ""
     last_order: int = 0
     order_tokens: dict[str, str] = {}
+    checkout_pass: CheckoutPass | None = None
 
 
 class Cookies:

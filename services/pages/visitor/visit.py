@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aiohttp import web
+from cachetools import LRUCache
 from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter
 from yarl import URL
@@ -38,6 +39,7 @@ T = TypeVar("T")
 OPTIONAL_WITHIN_S: Final = 2.0
 # A list or a product page is cached this long. It may show a price or a stock that is as old, but a cart never does.
 SHARED_TTL_S: Final = 5
+_STOCK_SKUS_MAX: Final = 10_000  # about 3 MB. A crowd wants only a few
 _SETTINGS_BYTES: Final = 64 * 2**20  # the largest tree of categories has to be cached too
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0
@@ -96,6 +98,8 @@ class Backends:
         self.users = Backend("users", site.users_url)
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
+        self.stock: LRUCache[str, tuple[int | None, float]] = LRUCache(_STOCK_SKUS_MAX)
+        """By SKU: the available units in the latest priced cart, and its monotonic time."""
         self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
@@ -132,6 +136,7 @@ class Visit:
         self.unavailable: set[ServiceName] = set()
         """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
+        self.stock = backends.stock
         self._renewals = backends.renewals
         self._settings = backends.settings
         self.is_stream = False

@@ -7,16 +7,18 @@ because a faster machine frees its slots sooner. When all slots are taken, reque
 2. The earlier `Stage` comes first.
 3. The customer who arrived first comes first. This is the time of the first attempt, so a retry keeps its position.
 
-A request that gets no slot is refused before it has done anything, and is told when to retry. Each process decides for
-itself, and nothing is written to the store.
+A request that gets no slot is rejected before it has done anything, and is told to retry halfway to its expected turn.
+A wait of any length therefore costs only a few retries. Each process decides for itself, without the store.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
 from bisect import bisect_left, insort
+from collections import deque
 from enum import IntEnum
 from itertools import count
 from typing import Final, NamedTuple
@@ -24,6 +26,7 @@ from typing import Final, NamedTuple
 import structlog
 from aiohttp import web
 from prometheus_client import CollectorRegistry, Counter
+from sortedcontainers import SortedDict, SortedList
 
 from services.shared.http.client_addresses import counted_client
 from services.shared.http.connections import connections_max
@@ -35,10 +38,15 @@ from services.shared.problems import Problem
 
 WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrives within 3 s
 _WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
-_RETRY_MAX_S: Final = 20  # with longer intervals, slots would stay empty when a crowd leaves
-_LOAD_MAX: Final = 10  # bounds the estimate while the queue has hardly moved
-_NEXT_MAX: Final = 64  # this many at the front retry at once: during a pause, later arrivals would overtake them
+_BUYERS_WAIT_FACTOR: Final = 5  # buyers who were admitted together finish typing together, and must outlast that wave
+_NEXT_MAX: Final = 64  # new carts that wait in the pool, and retry immediately so that later arrivals cannot overtake
+_QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
+_RATE_WINDOW_S: Final = 10.0
+_RATE_MIN: Final = 10.0  # admissions a second. Without a minimum, a brief stall would send everybody away for hours
+_SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # spreads out the retries of those who will probably get nothing
+_ORDER_VIEWS: Final = 10, 60.0  # for one order, in seconds. Only further views count against the address
 _FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
+LATE_S: Final = 120  # how late a retry may be and keep its position. Browsers run hidden tabs once a minute
 BACKLOG_KNOWN_S: Final = 3.0  # without a refusal for this long, the queue is over
 _LOG_EVERY_S: Final = 60.0
 
@@ -65,10 +73,12 @@ class Stage(IntEnum):
 
 
 class Overloaded(Problem):
-    """A request was not admitted, and has changed nothing. Its client should retry after `retry_s` seconds."""
+    """A request was not admitted, and has changed nothing. Its client should retry after `retry_s` seconds.
 
-    def __init__(self, retry_s: float) -> None:
-        self.retry_s = min(max(math.ceil(retry_s), 0), _RETRY_MAX_S)
+    `ahead` customers are known to be waiting in front of it, which will take about `wait_s` seconds."""
+
+    def __init__(self, retry_s: float, ahead: int = 0, wait_s: float = 0.0, *, is_greedy: bool = False) -> None:
+        self.retry_s, self.ahead, self.wait_s, self.is_greedy = max(math.ceil(retry_s), 0), ahead, wait_s, is_greedy
         detail = f"Other customers are ahead of you. Send the same request again in {self.retry_s} s"
         super().__init__("overloaded", detail, headers={"Retry-After": str(self.retry_s)})
 
@@ -85,7 +95,6 @@ class _Pool:
     def __init__(self, slots: int) -> None:
         self.free = slots
         self.waiters: list[_Waiter] = []  # sorted, the next one first
-        self._refused_s = self._overloaded_s = 0.0
 
     def release(self) -> None:
         while self.waiters:
@@ -101,15 +110,43 @@ class _Pool:
         if not waiter.admitted.done():
             waiter.admitted.set_result(False)
 
-    def front(self, refused: _Waiter, now_s: float) -> tuple[float, float]:
-        """Note a refusal. Return when the first waiter at its stage arrived, and how many seconds it takes to serve one
-        second of arrivals. That time is never before the overload began, so an old ticket cannot distort either."""
-        if now_s - self._refused_s > _RETRY_MAX_S + WAIT_S:
-            self._overloaded_s = now_s - WAIT_S
-        self._refused_s, at = now_s, bisect_left(self.waiters, (False, refused.stage))
-        first_s = min(one.arrived_s for one in (refused, *self.waiters[at : at + 1]) if one.stage is refused.stage)
-        served_s, elapsed_s = max(first_s - self._overloaded_s, 0), now_s - self._overloaded_s
-        return self._overloaded_s + served_s, min(elapsed_s / served_s, _LOAD_MAX) if served_s else _LOAD_MAX
+    def of_stage(self, stage: Stage) -> list[_Waiter]:
+        """Return the waiters at a stage, except for the greedy ones."""
+        return self.waiters[bisect_left(self.waiters, (False, stage)) : bisect_left(self.waiters, (False, stage + 1))]
+
+
+class _Queue:
+    """The customers of one stage who were told to retry. They are counted only to estimate waiting times, so one who
+    never returns holds nobody up. With several processes, each sees its share of both the queue and the admissions."""
+
+    def __init__(self) -> None:
+        self._due_by_arrival, self._by_due = SortedDict(), SortedList()
+        self._admitted_s: deque[float] = deque(maxlen=1000)
+
+    def add(self, arrived_s: float, due_s: float) -> None:
+        self.remove(arrived_s)
+        if len(self._by_due) < _QUEUE_MAX:
+            self._due_by_arrival[arrived_s] = due_s
+            self._by_due.add((due_s, arrived_s))
+
+    def remove(self, arrived_s: float) -> None:
+        if arrived_s in self._due_by_arrival:
+            self._by_due.remove((self._due_by_arrival.pop(arrived_s), arrived_s))
+
+    def ahead_of(self, arrived_s: float, now_s: float) -> int:
+        while self._by_due and self._by_due[0][0] < now_s - WAIT_S:
+            self.remove(self._by_due[0][1])
+        return int(self._due_by_arrival.bisect_left(arrived_s))
+
+    def note_admission(self, now_s: float) -> None:
+        self._admitted_s.append(now_s)
+
+    def rate(self, now_s: float) -> float:
+        """Return the recent admissions per second."""
+        times = self._admitted_s
+        while times and times[0] < now_s - _RATE_WINDOW_S:
+            times.popleft()
+        return max(len(times) / max(now_s - times[0], 1) if times else 0, _RATE_MIN)
 
 
 class Gate:
@@ -124,6 +161,8 @@ class Gate:
         ]
         self._waiting_max = min(_WAITING_MAX, connections_max() // 8)
         self._fair = Limit("fair", *_FAIR_REQUESTS)
+        self._order_views = Limit("order views", *_ORDER_VIEWS)
+        self._queues = [_Queue() for _ in Stage]
         self._numbers = count()
         self._refusals = Counter("http_requests_queued", "Requests told to retry later.", ("stage",), registry=registry)
         self._backlog_s = self._backlog_until_s = self._logged_s = self.refused_s = 0.0
@@ -133,23 +172,24 @@ class Gate:
         """How long new customers have to wait, in seconds. It is 0 unless some were refused recently."""
         return self._backlog_s if time.monotonic() < self._backlog_until_s else 0.0
 
-    async def enter(self, request: web.Request, stage: Stage, arrived_s: float) -> None:
+    async def enter(self, request: web.Request, stage: Stage, arrived_s: float, units: int | None = None) -> None:
         """Take a slot, which the request keeps until it ends or calls `in_flight.waiting`. `arrived_s` is the time of
-        the customer's first attempt, in seconds since 1970. Raises `Overloaded`."""
+        the customer's first attempt, in seconds since 1970. If the `units` in stock are known, a retry is due soon
+        after they run out at the latest. Raises `Overloaded`."""
+        self._queues[stage].remove(arrived_s)
         pool, notes = self._pools[stage], request[NOTES]
         if pool.free:
             pool.free -= 1
             notes.release_slot = pool.release
             return
-        # A confirmation counts for its user or its guest's order: neighbours at one address must not delay it.
-        who = (notes.caller_id or request.path) if stage is Stage.CONFIRMATION else counted_client(request)
-        loop, client = asyncio.get_running_loop(), (who, stage)
-        is_greedy = bool(self._fair.wait_s(client))
-        self._fair.add(client, not is_greedy)
+        loop, is_greedy = asyncio.get_running_loop(), self._is_greedy(request, stage)
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
-        if len(pool.waiters) > self._waiting_max:
+        if stage is Stage.NEW_CART and len(new_carts := pool.of_stage(stage)) > _NEXT_MAX:
+            pool.refuse(new_carts[-1])
+        elif len(pool.waiters) > self._waiting_max:
             pool.refuse(pool.waiters[-1])
-        timer = loop.call_later(WAIT_S, pool.refuse, waiter)
+        is_buyer = stage < Stage.NEW_CART and not is_greedy
+        timer = loop.call_later(WAIT_S * (_BUYERS_WAIT_FACTOR if is_buyer else 1), pool.refuse, waiter)
         try:
             with request.app[STATE].waiting(request):
                 await waiter.admitted
@@ -158,23 +198,40 @@ class Gate:
             if is_admitted := not waiter.admitted.cancelled() and waiter.admitted.result():
                 notes.release_slot = pool.release
         if not is_admitted:
-            raise self._refusal(waiter, pool)
+            raise self._refusal(waiter, pool, units)
+        self._queues[stage].note_admission(time.time())
         if has_left(request):  # nobody would see the response, which may confirm a payment
             raise Overloaded(0)
 
-    def _refusal(self, waiter: _Waiter, pool: _Pool) -> Overloaded:
+    def _is_greedy(self, request: web.Request, stage: Stage) -> bool:
+        """Count a request, and return whether its client has exceeded its fair share."""
+        shares: list[tuple[Limit, object]] = [(self._fair, (counted_client(request), stage))]
+        if stage is Stage.CONFIRMATION:  # a flood from the same address must not hide a buyer's confirmation
+            shares.insert(0, (self._order_views, request[NOTES].caller_id or request.match_info.get("id")))
+        for limit, client in shares:
+            if not limit.wait_s(client):
+                limit.add(client, 1)
+                return False
+        return True
+
+    def _refusal(self, waiter: _Waiter, pool: _Pool, units: int | None) -> Overloaded:
         now_s, stage = time.time(), waiter.stage.name.lower()
-        front_s, load = pool.front(waiter, now_s)
+        queue, present = self._queues[waiter.stage], pool.of_stage(waiter.stage)
         self._refusals.labels(stage).inc()
         self.refused_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that only delays itself is no backlog
+            front_s = (present[len(present) // 2] if present else waiter).arrived_s  # the median ignores old tickets
             self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_KNOWN_S
         if now_s - self._logged_s > _LOG_EVERY_S:
             self._logged_s = now_s
             log.warning("the queue is active", stage=stage)
-        # Come back when those ahead have been served. Under heavy load, earlier retries would use up the machine.
-        is_next = bisect_left(pool.waiters, waiter) < _NEXT_MAX
-        return Overloaded(0 if is_next else max((waiter.arrived_s - front_s) * load, 1))
+        ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(present, waiter), queue.rate(now_s)
+        retry_s = 0.0 if ahead < _NEXT_MAX else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
+        if units is not None:
+            retry_s = min(retry_s, units / rate / 2 + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
+        if not waiter.is_greedy:
+            queue.add(waiter.arrived_s, now_s + retry_s)
+        return Overloaded(retry_s, ahead, ahead / rate, is_greedy=waiter.is_greedy)
 
 
 GATE: Final = web.AppKey("gate", Gate)

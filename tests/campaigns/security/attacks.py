@@ -70,7 +70,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_waiting_room.py::test_the_rate_limit_counts_only_uncached_work",
     ),
     "queue-jumping": (
-        "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_priority",
+        "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority",
+        "services/pages/test_waiting_room.py::test_priority_covers_one_order_of_the_admitted_goods",
         "services/shared/http/test_admission.py::test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages",
     ),
     "waiting-form": (

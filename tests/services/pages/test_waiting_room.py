@@ -36,7 +36,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         (waiting_room, "_DELAY_MAX_S"),
     ):
         monkeypatch.setattr(module, name, 0)
-    made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s)
+    made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s, monotonic=time.monotonic)
     monkeypatch.setattr(waiting_room, "time", made)
     return made
 
@@ -46,10 +46,10 @@ def entered(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
     """Return the stage and the arrival of each request that has asked the pages for a slot."""
     found, enter = [], Gate.enter
 
-    async def record(gate: Gate, request: object, stage: Stage, arrived_s: float) -> None:
+    async def record(gate: Gate, request: object, stage: Stage, arrived_s: float, *units: int | None) -> None:
         if not request.path.startswith("/v1/"):  # type: ignore[attr-defined]
             found.append((stage, arrived_s))
-        await enter(gate, request, stage, arrived_s)  # type: ignore[arg-type]
+        await enter(gate, request, stage, arrived_s, *units)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Gate, "enter", record)
     return found
@@ -68,7 +68,7 @@ async def resubmit(visitor: Visitor) -> Visitor:
     return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})
 
 
-async def test_a_buyer_keeps_the_first_arrival_through_all_stages_and_processes(
+async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority(
     pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
 ) -> None:
     await pages.serve(has_cache=True)
@@ -93,7 +93,7 @@ async def test_a_buyer_keeps_the_first_arrival_through_all_stages_and_processes(
     replay = Visitor(ada.session, ada.url, html=ada.html)
     assert (await resubmit(ada)).url.path.startswith("/orders/")
     stages = [Stage.NEW_CART] * 2 + [Stage.CART] * 2 + [Stage.ORDER] * 2 + [Stage.CONFIRMATION]
-    assert entered == [(stage, arrived_s) for stage in stages]
+    assert ([stage for stage, _ in entered], entered[1][1]) == (stages, arrived_s)
     assert (await resubmit(replay)).url == ada.url, "the same order"
     with overloaded(pages):
         assert (await ada.open("/?q=cup")).status == 503
@@ -102,7 +102,7 @@ async def test_a_buyer_keeps_the_first_arrival_through_all_stages_and_processes(
         assert "queue" in (await staff.open("/staff")).text("#queue")
 
 
-async def test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_priority(
+async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority(
     pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
 ) -> None:
     with overloaded(pages):
@@ -111,16 +111,70 @@ async def test_a_ticket_that_is_forged_old_or_from_another_address_gives_no_prio
     assert ada.headers["Refresh"] == "1; url=/cart"
     ticket, arrived_s = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
     forged = ticket.replace("queue=1", "queue=0")
-    for sent, address, later_s in ((ticket, "1", 1), (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 700)):
+    attempts = (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 130), (ticket, "1", 1), (ticket, "1", 2)
+    for sent, address, later_s in attempts:
         clock.now_s = arrived_s + later_s
         await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
-    assert [since_s - arrived_s for _, since_s in entered] == [0, 0, 1, 1, 700]
-    clock.now_s, form = arrived_s + 1, {"do": "add", "sku": "cup", "quantity": "1"}
-    headers = {"Cookie": ticket, "Sec-Fetch-Site": "same-origin", **ADA}
-    async with ada.session.post(
-        ada.url.with_path("/products/cup"), data=form, headers=headers, allow_redirects=False
-    ) as added:
-        assert (added.status, "queue" in added.cookies) == (303, False), "it cannot be aged before a sale"
+    assert [since_s - arrived_s for _, since_s in entered] == [0, 1, 1, 130, 0, 2]
+
+
+async def test_priority_covers_one_order_of_the_admitted_goods(
+    pages: Pages, entered: list[tuple[Stage, float]]
+) -> None:
+    bot = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    form = bot.fields("order") | {"do": "order", **ADDRESS, "email": "bot@example.com", "way": "sandbox:tok_ok"}
+    cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
+
+    async def stage_of(path: str, fields: dict[str, str]) -> Stage:
+        copy = await pages.guest()
+        entered.clear()
+        headers = {"Cookie": cookies, "Sec-Fetch-Site": "same-origin"}
+        async with copy.session.post(bot.url.with_path(path), data=fields, headers=headers, allow_redirects=False):
+            return entered[0][0]
+
+    assert await stage_of("/products/pot", {"do": "add", "sku": "pot", "quantity": "1"}) is Stage.NEW_CART
+    assert await stage_of("/checkout", form | {"pieces:pot": "1", "key": "a" * 32}) is Stage.NEW_CART
+    assert await stage_of("/checkout", form | {"cart_id": "1", "key": "b" * 32}) is Stage.NEW_CART
+    assert await stage_of("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
+    assert await stage_of("/checkout", form) is Stage.ORDER
+    assert await stage_of("/checkout", form) is Stage.ORDER, "a retry"
+    assert await stage_of("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
+
+
+async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
+    pages: Pages, entered: list[tuple[Stage, float]]
+) -> None:
+    here = await (await pages.customer("bot@example.com")).put_into_cart("cup")
+    elsewhere = await (await (await pages.guest()).sign_in("bot@example.com")).put_into_cart("pot")
+    for visitor, stage in ((here, Stage.NEW_CART), (elsewhere, Stage.ORDER)):
+        await visitor.open("/checkout")
+        entered.clear()
+        await visitor.submit("order", {"then": "update"})
+        assert entered[0][0] is stage
+
+
+async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_they_return(
+    pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting_room, "_STOCK_FRESH_S", 0)
+    monkeypatch.setattr(admission, "_RATE_MIN", 0.01)
+    shop = pages.paid.shop
+    await shop.stock(pages.paid.staff, "vase", 1)
+    product = await (await pages.guest()).open("/products/vase")
+    winner = await (await (await pages.guest()).put_into_cart("vase")).open("/checkout")
+
+    async def arrive(status: int) -> str:
+        clock.now_s += 0.001
+        with overloaded(pages):
+            visitor = Visitor((await pages.guest()).session, product.url, html=product.html)
+            return (await visitor.submit("add", status=status)).text()
+
+    first, *_, last = [await arrive(503) for _ in range(4)]
+    assert ("may sell out" in first, "may sell out" in last, "Estimated wait" in last) == (False, True, True)
+    await winner.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    assert "Sold out" in await arrive(409)
+    await winner.submit("cancel")
+    await arrive(503)
 
 
 async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages: Pages, clock: SimpleNamespace) -> None:

@@ -31,7 +31,9 @@ class Process:
 
     def request(self, forwarded: str = "192.0.2.1", path: str = "/", **headers: str) -> web.Request:
         headers = {"X-Forwarded-For": forwarded, **headers} if forwarded else headers
-        request = make_mocked_request("POST", path, headers=headers, app=self.app).clone(remote="127.0.0.1")
+        request = make_mocked_request("POST", path, headers=headers, app=self.app, match_info={"id": path}).clone(
+            remote="127.0.0.1"
+        )
         request.transport.is_closing.return_value = False  # type: ignore[union-attr]
         request[NOTES] = Notes("id")
         return request
@@ -94,32 +96,34 @@ async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other
     await asyncio.wait([crawler])
 
 
-async def test_a_full_queue_refuses_the_last_one_for_as_long_as_it_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "_WAITING_MAX", 2)
-    process, now_s = Process(), 10_000.0
+async def test_many_orders_of_one_address_share_its_priority(process: Process) -> None:
     last = await process.fill()
-    others = [await process.arrive(age_s, Stage.NEW_CART, now_s - age_s) for age_s in (5000, 5)]
-    monkeypatch.setattr(admission, "_NEXT_MAX", 2)
+    tasks = [await process.arrive(f"order{number % 4}", Stage.CONFIRMATION) for number in range(100)]
+    tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
+    release_slot(last)
+    await asyncio.gather(*tasks)
+    assert 70 <= process.served.index("buyer") < 100
 
-    async def retry_s(at_s: float, arrived_s: float) -> int:
-        monkeypatch.setattr(time, "time", lambda: now_s + at_s)
+
+async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
+    process: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "_NEXT_MAX", 0)
+    monkeypatch.setattr(admission, "_RATE_MIN", 0.1)
+    await process.fill()
+
+    async def refusal(arrived_s: int, units: int | None = None) -> Overloaded:
         with pytest.raises(Overloaded) as refused:
-            await process.gate.enter(process.request(), Stage.NEW_CART, now_s + arrived_s)
-        return refused.value.retry_s
+            await process.gate.enter(process.request(f"192.0.2.{arrived_s}"), Stage.NEW_CART, arrived_s, units)
+        return refused.value
 
-    assert (await retry_s(0, 0), process.gate.backlog_s) == (20, 2), "an old ticket does not lengthen the queue"
-    others.pop(0).cancel()
-    release_slot(last)
-    await others.pop()
-    last = await process.fill(count=1)
-    others = [await process.arrive(after_s, Stage.NEW_CART, now_s + after_s) for after_s in (2, 3)]
-    # Four seconds of arrivals were served in eight, and three more are ahead.
-    assert (await retry_s(6, 5), process.gate.backlog_s) == (6, 4)
-    monkeypatch.setattr(admission, "_NEXT_MAX", 3)
-    assert await retry_s(6, 5) == 0
-    release_slot(last)
-    await asyncio.gather(*others)
-    assert process.served == [5, 2, 3]
+    last = [await refusal(arrived_s) for arrived_s in range(21)][-1]
+    assert (last.ahead, last.wait_s, last.retry_s) == (20, 200, 100)
+    assert [(await refusal(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], "a retry counts once"
+    assert (await refusal(20, units=1)).retry_s <= 23
+    later_s = time.time() + 100 + 2 * PATIENCE_S
+    monkeypatch.setattr(time, "time", lambda: later_s)
+    assert (await refusal(30)).ahead == 0, "those who never returned are forgotten"
 
 
 async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:
@@ -154,8 +158,9 @@ async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
         await order("forged", 0, from_pages("192.0.2.9", 0) + ", 192.0.2.1")
     await order("visitor", 0, from_pages("192.0.2.9", 0))
     await order("first", 8)
-    with pytest.raises(Overloaded):
-        await order("second", 8)
+    for key in ("second", "first"):  # a position is used only once
+        with pytest.raises(Overloaded):
+            await order(key, 8)
 
 
 async def test_the_rate_limit_counts_each_request_once_and_spares_this_machine(process: Process) -> None:

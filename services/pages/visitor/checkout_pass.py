@@ -1,0 +1,54 @@
+"""The proof that a cart has passed the queue, which gives priority at the checkout.
+
+A pass is part of the encrypted cookie. It covers the products that were in the cart, and in stock, right after the
+admission. An order for anything else joins the queue again, as does a second order (`waiting_room.py`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from services.contracts.carts import CartBody, QuoteBody
+
+_UNPRICED_S: Final = 20  # enough to follow the redirect to the cart
+VALID_S: Final = 900  # enough to sign in and type an address
+
+
+class CheckoutPass(Struct, array_like=True):
+    """Times are in seconds since 1970. `arrived_s` also identifies the pass. `goods` is the `fingerprint` of the SKUs,
+    or None until they have been seen in stock. `cart` is the id and version of an account's cart with these SKUs."""
+
+    arrived_s: float
+    admitted_s: float
+    goods: int | None = None
+    cart: str = ""
+
+    @property
+    def is_valid(self) -> bool:
+        return time.time() - self.admitted_s < (_UNPRICED_S if self.goods is None else VALID_S)
+
+    def note_priced(self, cart: CartBody | QuoteBody) -> None:
+        goods = fingerprint(line.sku for line in cart.lines)
+        if self.goods is None and self.is_valid and all(line.product_id and line.available != 0 for line in cart.lines):
+            self.goods = goods
+        if self.goods == goods and isinstance(cart, CartBody):
+            self.cart = f"{cart.id}:{cart.version}"
+
+    def note_removal(self, before: Iterable[str], after: Iterable[str]) -> None:
+        if self.goods == fingerprint(before):
+            self.goods = fingerprint(after)
+
+    def covers(self, form: Mapping[str, str]) -> bool:
+        """Return whether the checkout's form names only admitted goods."""
+        if skus := [name.removeprefix("pieces:") for name in form if name.startswith("pieces:")]:
+            return "cart_id" not in form and self.goods == fingerprint(skus)
+        return self.cart == f"{form.get('cart_id')}:{form.get('cart_version')}"
+
+
+def fingerprint(skus: Iterable[str]) -> int:
+    return int.from_bytes(hashlib.blake2b(repr(sorted(skus)).encode(), digest_size=8).digest())
