@@ -173,7 +173,7 @@ async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_t
     assert ("may sell out" in first, "may sell out" in last, "Estimated wait" in last) == (False, True, True)
     await winner.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     assert "Sold out" in await arrive(409)
-    await winner.submit("cancel")
+    await shop.stock(pages.paid.staff, "vase", 1)
     await arrive(503)
 
 
