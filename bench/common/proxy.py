@@ -39,7 +39,7 @@ def running(
 
 def adapted(caddyfile: str, upstreams: Mapping[str, int]) -> str:
     """Return the Caddyfile with these ports, listening on loopback only. Raises BenchError if its form has changed."""
-    changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1"}
+    changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1", "/opt/kvstore": str(ROOT)}
     for name, (prefix, shipped) in _UPSTREAMS.items():
         # Port 1 is closed. The shipped port may belong to a real shop on this machine.
         changes[f"{prefix}{shipped}"] = f"{prefix}{upstreams.get(name, 1)}"

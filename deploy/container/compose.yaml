@@ -251,7 +251,8 @@ services:
       interval: 10s
 
   proxy:
-    image: nginxinc/nginx-unprivileged:1.28
+    # Before 1.29.8, compressed HTTP/2 headers can exhaust the memory (CVE-2026-49975).
+    image: nginxinc/nginx-unprivileged:1.30
     # The user of the other containers, because the key of the certificate is theirs.
     user: "10001"
     sysctls:
@@ -270,6 +271,8 @@ services:
     volumes:
       - {type: volume, source: certs, target: /etc/nginx/certs, read_only: true, volume: {subpath: for/proxy}}
       - ../nginx/shop.conf:/etc/nginx/conf.d/default.conf:ro
+      - ../nginx/busy.html:/etc/nginx/conf.d/busy.html:ro
+      - ./nginx.conf:/etc/nginx/nginx.conf:ro
       - ./services.conf:/etc/nginx/conf.d/services.conf:ro
 
 networks:

@@ -264,7 +264,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
         code, _, error = await run_command("certs", *words, "--certs", str(tmp_path))
         assert code == 0, error
     text = "".join(path.read_text() for path in DEPLOY.glob("nginx/*.conf")).replace("/etc/nginx/certs", str(tmp_path))
-    text = text.replace("/var/log/nginx", str(tmp_path))
+    text = text.replace("/var/log/nginx", str(tmp_path)).replace("/var/lib/nginx", str(tmp_path))
     for name in ("users", "orders", "pages"):
         port = re.findall(r"--port (\d+)", (UNITS / f"kvstore-shop-{name}.service").read_text())[0]
         text += f"server {{ listen 127.0.0.1:{port}; return 200 {name}; }}\n"
