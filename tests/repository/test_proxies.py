@@ -77,7 +77,7 @@ class Front:
         await self.start_proxy(**changes)
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
-        if request.path != "/livez":
+        if request.raw_path != "/livez?quiet":
             self.seen.append(request)
         body = await request.read() if request.method == "POST" else b""
         if "block" in request.query:

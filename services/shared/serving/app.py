@@ -178,7 +178,7 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         add_headers(response, request)
         resource = request.match_info.route.resource
         metrics.ended(request.method, None if resource is None else resource.canonical, response.status, started)
-        if access_log is not None:
+        if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy asks twice a second
             access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
         return response
 

@@ -206,6 +206,7 @@ async def test_the_access_log_has_a_line_for_each_request(store: kvstore.Client)
         await client.get("/order/7?token=secret", headers=headers)
         for _ in range(300):
             await client.get("/livez")
+        await client.get("/livez?quiet")  # the only exception
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert len(lines) == 301
