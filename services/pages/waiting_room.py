@@ -42,8 +42,9 @@ _TICKET: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
 _USED_MAX: Final = 100_000  # tickets, and passes. That is more than a process admits while one is valid
 _STOCK_FRESH_S: Final = 1.0  # stock returns when a reservation expires, so "sold out" must not last
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
-_READING_S: Final = 5.0  # a reload this soon after the waiting page is delayed, because more will probably follow
-_DELAY_MAX_S: Final = 30.0  # half of the proxies' timeout
+_FREE_RELOADS: Final = 2  # a person who has pressed reload should not think that the shop is down
+_HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations offer
+_DELAYED_BEHIND_PROXY_MAX: Final = 32  # such a proxy opens only a limited number of connections
 _DELAYED_MAX: Final = 4096  # requests. Each has only a connection and its form
 
 
@@ -51,7 +52,7 @@ class _Ticket(NamedTuple):
     arrived_s: float
     stage: float
     due_s: float = 0.0  # 0 for a visitor who has just arrived
-    shown_s: float = 0.0
+    reloads: float = 0
     turn_s: float = 0.0
     ahead: float = 0
 
@@ -63,13 +64,17 @@ class MustWait(Exception):
         self.status, self.retry_s, self.ticket = status, retry_s, ticket
 
 
+class _HoldInProxy(MustWait):
+    """The proxy should wait for `retry_s` without a connection to the pages, and then serve its own waiting page."""
+
+
 class WaitingRoom:
     """Make one per process. `limit` is the rate limit of each user, and of each address without one."""
 
     def __init__(self, site: Site, limit: Limit | None) -> None:
         self._site = site
         self._limit = limit
-        self._delayed = asyncio.Semaphore(min(_DELAYED_MAX, connections_max() // 4))
+        self._delayed, self._delayed_max = 0, min(_DELAYED_MAX, connections_max() // 4)
         self._reading_stock = asyncio.Lock()
         self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, VALID_S)
         self._order_keys: TTLCache[float, int] = TTLCache(_USED_MAX, VALID_S)  # by pass: a hash of its order's key
@@ -130,9 +135,10 @@ class WaitingRoom:
         if request[NOTES].release_slot is not None:
             return ticket.arrived_s
         if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
-            if now_s - ticket.shown_s < _READING_S:
-                await self._delay(request, min(ticket.due_s - now_s, _DELAY_MAX_S))
-            raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
+            if ticket.reloads >= _FREE_RELOADS:
+                await self._delay(request, min(ticket.due_s - now_s, _HOLDS_S[-1]))
+            retry_s = Overloaded(ticket.due_s - time.time()).retry_s
+            raise MustWait(503, retry_s, ticket._replace(reloads=ticket.reloads + 1))
         client = limited_client(request, user_id) if stage is None or stage.is_rate_limited else None
         limit = self._limit if client is not None else None
         try:
@@ -143,10 +149,12 @@ class WaitingRoom:
         except Overloaded as refusal:
             if limit is not None:
                 limit.give_back(client)
+            if refusal.is_greedy:
+                await self._delay(request, WAIT_S)
             now_s = time.time()
             arrived_s = now_s if refusal.is_greedy else ticket.arrived_s  # or a flood could keep a ticket alive
             renewed = _Ticket(
-                arrived_s, ticket.stage, now_s + refusal.retry_s, now_s, now_s + refusal.wait_s, refusal.ahead
+                arrived_s, ticket.stage, now_s + refusal.retry_s, ticket.reloads, now_s + refusal.wait_s, refusal.ahead
             )
             is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
             raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
@@ -166,6 +174,10 @@ class WaitingRoom:
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
         """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
         with a password is resubmitted without it, and marked so that it is only shown again."""
+        if isinstance(wait, _HoldInProxy):
+            return web.Response(
+                status=503, content_type="text/html", headers={"X-Accel-Redirect": f"@hold{wait.retry_s}"}
+            )
         if wait.status == 409:
             return View("waiting.html", status=wait.status).response(visit, wait.status)
         form = {name: value for name, value in visit.form.items() if not visit.is_secret(name)}
@@ -178,10 +190,18 @@ class WaitingRoom:
         return response
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
-        if not self._delayed.locked():
-            async with self._delayed:
+        """Slow down a client that retries immediately. Raises `_HoldInProxy` if many do, and the proxy can take over."""
+        if self._delayed >= _DELAYED_BEHIND_PROXY_MAX and request.headers.get("Shop-Proxy") == "holds":
+            raise _HoldInProxy(
+                503, max((hold_s for hold_s in _HOLDS_S if hold_s <= delay_s), default=_HOLDS_S[0]), None
+            )
+        if self._delayed < self._delayed_max:
+            self._delayed += 1
+            try:
                 with request.app[STATE].waiting(request):
                     await asyncio.sleep(delay_s)
+            finally:
+                self._delayed -= 1
 
     def _ticket(self, request: web.Request) -> _Ticket | None:
         """Return the request's ticket, unless it is missing, forged, overdue or used."""
@@ -192,7 +212,7 @@ class WaitingRoom:
         return ticket if time.time() < ticket.due_s + LATE_S and ticket.arrived_s not in self._used_tickets else None
 
     def _set(self, request: web.Request, response: web.StreamResponse, ticket: _Ticket) -> None:
-        text = "-".join(str(float(field)) for field in ticket._replace(shown_s=time.time()))
+        text = "-".join(str(float(field)) for field in ticket)
         value, secure = f"{text}_{self._signature(request, text)}", needs_secure(request, self._site.public_url)
         max_age = round(ticket.due_s - time.time()) + LATE_S
         response.set_cookie("queue", value, max_age=max_age, httponly=True, samesite="Lax", secure=secure)

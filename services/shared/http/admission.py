@@ -40,6 +40,7 @@ WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrive
 _WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
 _BUYERS_WAIT_FACTOR: Final = 5  # buyers who were admitted together finish typing together, and must outlast that wave
 _NEXT_MAX: Final = 64  # new carts that wait in the pool, and retry immediately so that later arrivals cannot overtake
+_GREEDY_MAX: Final = 32  # waiters of flooding clients. Each occupies one of the proxy's limited connections
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
 _RATE_WINDOW_S: Final = 10.0
 _RATE_MIN: Final = 10.0  # admissions a second. Without a minimum, a brief stall would send everybody away for hours
@@ -186,7 +187,7 @@ class Gate:
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
         if stage is Stage.NEW_CART and len(new_carts := pool.of_stage(stage)) > _NEXT_MAX:
             pool.refuse(new_carts[-1])
-        elif len(pool.waiters) > self._waiting_max:
+        elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_MAX):
             pool.refuse(pool.waiters[-1])
         is_buyer = stage < Stage.NEW_CART and not is_greedy
         timer = loop.call_later(WAIT_S * (_BUYERS_WAIT_FACTOR if is_buyer else 1), pool.refuse, waiter)

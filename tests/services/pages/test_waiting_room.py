@@ -33,7 +33,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         (admission, "WAIT_S"),
         (admission, "_NEXT_MAX"),
         (waiting_room, "WAIT_S"),
-        (waiting_room, "_DELAY_MAX_S"),
     ):
         monkeypatch.setattr(module, name, 0)
     made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s, monotonic=time.monotonic)
@@ -116,6 +115,18 @@ async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no
         clock.now_s = arrived_s + later_s
         await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
     assert [since_s - arrived_s for _, since_s in entered] == [0, 1, 1, 130, 0, 2]
+
+
+async def test_repeated_early_reloads_are_held_by_the_proxy(
+    pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting_room, "_DELAYED_BEHIND_PROXY_MAX", 0)
+    ada, holds = await pages.guest(**{"Shop-Proxy": "holds"}), []
+    with overloaded(pages):
+        for _ in range(4):
+            async with ada.session.get(ada.url.with_path("/cart")) as response:
+                holds.append(response.headers.get("X-Accel-Redirect"))
+    assert holds == [None, None, None, "@hold2"]
 
 
 async def test_priority_covers_one_order_of_the_admitted_goods(
