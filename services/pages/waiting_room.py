@@ -190,7 +190,7 @@ class WaitingRoom:
         return response
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
-        """Slow down a client that retries immediately. Raises `_HoldInProxy` if many do, and the proxy can take over."""
+        """Slow down a client that retries immediately. Raises `_HoldInProxy` if the proxy should take over."""
         if self._delayed >= _DELAYED_BEHIND_PROXY_MAX and request.headers.get("Shop-Proxy") == "holds":
             raise _HoldInProxy(
                 503, max((hold_s for hold_s in _HOLDS_S if hold_s <= delay_s), default=_HOLDS_S[0]), None
