@@ -41,7 +41,7 @@ def main() -> int:
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     visit.add_arguments(commands.add_parser("visit", help="visits a second through the pages, and what one costs"))
-    crowd.add_arguments(commands.add_parser("crowd", help="more visitors than the shop can serve, through Caddy"))
+    crowd.add_arguments(commands.add_parser("crowd", help="more visitors than the shop can serve, through a proxy"))
     catalogue.add_arguments(commands.add_parser("catalogue", help="100,000 products: a restart, each page, memory"))
     scale_out.add_arguments(commands.add_parser("scale-out", help="throughput with 1, 2 and 4 slow processes"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, alternately"))

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import re
+import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from statistics import median
 
@@ -19,13 +22,16 @@ from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute, between
 from bench.common.results import BenchError, Machine, write_json
+from bench.crowd.figures import STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
+from bench.crowd.shop import PROXIES
 from bench.crowd.visitors import Habits
-from bench.scale_out.quota import SHARE_MIN
+from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process, python
 
-_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10,sign-ins:5,crawler:10"
-_HANGS_S = 3600.0  # a round with the default options takes some minutes
+_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
+_SCENARIO = re.compile(rf"({'|'.join(KINDS)}):(?:([\d.]+)|([1-9]\d*)people)(?::([1-9]\d*)s)?")
+_HANGS_S = 7200.0  # a round with the default options takes a quarter of an hour
 
 
 class Crowds(Struct, frozen=True, kw_only=True):
@@ -36,25 +42,29 @@ class Crowds(Struct, frozen=True, kw_only=True):
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Visitors arrive through Caddy at a multiple of the shop's capacity. It needs Caddy, and the right to make "
-        "cgroups. bench/README.md has the details."
+        "Visitors arrive through Caddy or nginx at a multiple of the shop's capacity. See bench/README.md."
     )
 
     def add(name: str, kind: Callable[[str], object], default: object, text: str) -> None:
         parser.add_argument(name, type=kind, default=default, help=f"{text} (default: %(default)s)")
 
-    add("--scenarios", _scenarios, _SCENARIOS, "KIND:MULTIPLE of the capacity, with commas between them")
+    add("--scenarios", _scenarios, _SCENARIOS, "such as ample:5, ample:10:120s or scarce:900people; or none")
     add("--capacity", between(0, 10_000, float), 0, "purchases a second; 0 measures it in each round")
-    add("--arrivals", between(0.5, 600, float), 10, "seconds for which visitors arrive")
-    add("--patience", between(0.5, 600, float), 15, "seconds until they give up, before and again after typing")
+    add("--window", between(0.5, 600, float), 15, "seconds for which the capacity is measured")
+    add("--arrivals", between(0.5, 600, float), 60, "seconds for which visitors arrive")
+    add("--drain", between(0, 3600, float), 60, "seconds after that until those who are still queuing leave")
+    add("--patience", between(0.5, 3600, float), 600, "seconds until they give up, before and again after typing")
     add("--typing", between(0, 600, float), 2, "seconds for the checkout form")
     add("--provider", between(0, 60, float), 0, "seconds until the payment provider responds")
-    add("--units", between(1, 100_000), 100, "the stock in the scenario `scarce`")
+    add("--units", between(1, 100_000), 500, "the stock in the scenario `scarce`")
+    add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the scenario `scarce`")
+    add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
     add("--products", between(10, 99_999), 1000, "in the catalogue")
     add("--page-processes", between(1, 64), 1, "processes of the pages")
-    add("--cores", between(SHARE_MIN, 64, float), 1, "the CPU quota that the shop and Caddy share")
+    add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
     add("--rounds", between(1, 100), 1, "how often each scenario is run")
     add("--plot", absolute, "build/bench/crowd.png", "file for the plot")
+    parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="(default: %(default)s)")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, alternately")
     parser.add_argument("--scratch", type=absolute, help="directory for the data (default: temporary)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
@@ -75,6 +85,11 @@ def run(options: argparse.Namespace, console: Console) -> int:
         products=options.products,
         page_processes=options.page_processes,
         cores=options.cores,
+        drain_s=options.drain,
+        window_s=options.window,
+        proxy=options.proxy,
+        bots=options.bots,
+        hammerers_percent=options.hammerers,
     )
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
@@ -83,6 +98,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
         if options.against:
             tree = scratch / "source"
             systems[compare.extract(options.against, tree)] = partial(_measure_tree, tree)
+            # Both trees must face the same crowd. Only proxy.py stays, because it belongs to the tree's Caddyfile.
+            shutil.copytree(
+                ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True
+            )
         for turn in range(options.rounds):
             for system in reversed(systems) if turn % 2 else systems:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
@@ -91,27 +110,37 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 write_json(options.json, crowds, console)  # a failure in a later round must not lose this one
     heading = f"\n{report.machine_line(crowds.machine)}\n{crowds.command}: the median of the rounds"
     say(heading, *describe(crowds.results), sep="\n\n")
-    options.plot.parent.mkdir(parents=True, exist_ok=True)
-    plots.crowds(crowds.results).savefig(options.plot)
-    say(f"\nthe plot is in {options.plot}")
+    if plotted := [result for result in crowds.results if result.timelines]:
+        options.plot.parent.mkdir(parents=True, exist_ok=True)
+        plots.crowds(plotted).savefig(options.plot)
+        say(f"\nthe plot is in {options.plot}")
     if not all(one.is_clean for one in crowds.results):
         raise BenchError("an audit has failed. Its findings are above, with the progress of its round")
     return 0
 
 
 def describe(results: Sequence[Result]) -> Iterator[str]:
-    """Yield a table in Markdown for each system, with a column for each scenario, and then the warnings."""
+    """Yield two tables in Markdown for each system, with the totals and the timelines, and then the warnings."""
     for system in dict.fromkeys(one.system for one in results):
         columns: dict[str, list[Result]] = {}
         for one in results:
             if one.system == system:
                 columns.setdefault(one.scenario, []).append(one)
-        names = dict.fromkeys(
-            name for one in sorted(results, key=lambda one: -len(one.figures)) for name in one.figures
-        )
+        names = dict.fromkeys(name for result in results for name in result.figures)
         rows = [(name, *(median_of(rounds, name) for rounds in columns.values())) for name in names]
         audits = ("clean" if all(one.is_clean for one in rounds) else "**FAILED**" for rounds in columns.values())
         yield markdown.table((system, *columns), [*rows, ("audit, in all rounds", *audits)])
+        timelines = {
+            f"{scenario}: {name}": [
+                f"{median(value for value in step if value is not None):.0f}"
+                for step in zip_longest(*(result.timelines[name] for result in rounds))
+            ]
+            for scenario, rounds in columns.items()
+            for name in rounds[0].timelines
+        }
+        if steps := list(zip_longest(*timelines.values(), fillvalue="")):
+            rows = [(str(number * STEP_S), *step) for number, step in enumerate(steps)]
+            yield markdown.table(("from second", *timelines), rows)
     for one in results:
         yield from (
             f"**Warning:** {one.system}, round {one.round + 1}, {one.scenario}: {text}" for text in one.warnings
@@ -128,7 +157,7 @@ def median_of(rounds: Sequence[Result], name: str) -> str:
 
 
 def _measure_tree(tree: Path, data: Path, say: Callable[[str], None]) -> list[Result]:
-    """Run one round with the benchmark and the product of another source tree, and the options of this command."""
+    """Run one round with the product and the proxy configuration of another source tree, and our options."""
     results = data / "results.json"
     overrides = ("--against=", "--rounds=1", f"--json={results}", f"--plot={data / 'plot.png'}", f"--scratch={data}")
     command = python("bench", *sys.argv[1:], *overrides)
@@ -138,14 +167,17 @@ def _measure_tree(tree: Path, data: Path, say: Callable[[str], None]) -> list[Re
     finally:
         child.stop()
     if not results.exists():
-        raise BenchError(f"the other commit ended with code {code}. It must have `bench crowd`:\n{child.describe()}")
+        raise BenchError(f"the other commit ended with code {code}. It may be too old:\n{child.describe()}")
     for line in child.log().partition("written to")[0].splitlines():
         say(line.removeprefix(f"round 1, {compare.TREE}: "))
     return msgspec.json.decode(results.read_bytes(), type=Crowds).results
 
 
 def _scenarios(text: str) -> list[Scenario]:
-    parts = [one.partition(":") for one in text.split(",")]
-    if not all(kind in KINDS and multiple for kind, _, multiple in parts):
-        raise argparse.ArgumentTypeError(f"give KIND:MULTIPLE, such as ample:2. The kinds are {', '.join(KINDS)}")
-    return [Scenario(kind, between(0.01, 100, float)(multiple)) for kind, _, multiple in parts]
+    scenarios = []
+    for name in () if text == "none" else text.split(","):
+        if not (match := _SCENARIO.fullmatch(name)):
+            raise argparse.ArgumentTypeError(f"{name} is not like ample:2. The kinds are {', '.join(KINDS)}")
+        kind, multiple, people, seconds = match.groups("0")
+        scenarios.append(Scenario(name, kind, between(0, 100, float)(multiple), int(people), int(seconds)))
+    return scenarios

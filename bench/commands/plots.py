@@ -11,7 +11,8 @@ from matplotlib.ticker import LogLocator
 
 from bench.commands.tail import Tail
 from bench.common.results import Measurement
-from bench.crowd import measure as crowd
+from bench.crowd import figures as crowd
+from bench.crowd.measure import Result
 from bench.store.paced import Latencies
 from bench.store.workloads import Kind
 
@@ -91,13 +92,13 @@ def timeline(tail: Tail) -> Figure:
     return figure
 
 
-def crowds(results: Sequence[crowd.Result]) -> Figure:
+def crowds(results: Sequence[Result]) -> Figure:
     """Draw one panel for each main figure, with a bar for the median of each scenario and system."""
     figure = Figure((_WIDTH_INCHES + 2, 7), layout="constrained")
     figure.suptitle("Crowds at multiples of the capacity: bars are medians, and dots are rounds")
     scenarios = list(dict.fromkeys(one.scenario for one in results))
     systems = list(dict.fromkeys(one.system for one in results))
-    names = (crowd.GOODPUT, crowd.UNCONFIRMED, crowd.P99, crowd.COMPLETED_SHARE, crowd.WAITED, crowd.HAMMERERS)
+    names = (crowd.GOODPUT, crowd.DRAINING, crowd.EARLIEST, crowd.UNCONFIRMED, crowd.P99, crowd.WAITED)
     width, legend = 0.8 / len(systems), {}
     for place, name in enumerate(names, 1):
         axes = figure.add_subplot(2, 3, place, title=name.strip("*"))

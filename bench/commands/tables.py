@@ -16,7 +16,8 @@ from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, pick
-from bench.crowd.measure import AMPLE, GOODPUT, P99, UNCONFIRMED, Result
+from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, UNCONFIRMED
+from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
@@ -187,7 +188,8 @@ def _crowd(run: crowd.Crowds) -> str:
     if not columns or not all(one.is_clean for rounds in columns.values() for one in rounds):
         raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Measure the crowd again")
     rows = [
-        (name, *(crowd.median_of(rounds, name) for rounds in columns.values())) for name in (GOODPUT, UNCONFIRMED, P99)
+        (name, *(crowd.median_of(rounds, name) for rounds in columns.values()))
+        for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED)
     ]
     origin = _wrapped(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
     return f"{origin}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"

@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import platform
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from bench.common.results import BenchError, Machine, percentile
@@ -58,6 +59,19 @@ def children(pid: int) -> list[int]:
             except (FileNotFoundError, ProcessLookupError):  # it ended after the listing
                 continue
     return found
+
+
+def resident_bytes(pids: Iterable[int]) -> int:
+    """Return the resident memory (RSS) of these processes."""
+    return sum(int(_stat_fields(pid)[21]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")
+
+
+def pin(pids: Iterable[int], cores: Collection[int]) -> None:
+    """Restrict all threads of these processes, and their future children, to these cores."""
+    for pid in pids:
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(ProcessLookupError):  # it ended after the listing
+                os.sched_setaffinity(int(thread), cores)
 
 
 def tools_seconds() -> float:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
+import os
 import random
 import time
 from collections import Counter
@@ -17,25 +19,25 @@ from pathlib import Path
 import msgspec
 import uvloop
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bench.common import machine
 from bench.common.results import BenchError, percentile
-from bench.crowd.shop import ShopBehindCaddy
+from bench.crowd.figures import STEP_S, UNCONFIRMED, goodput, outcomes, sellout
+from bench.crowd.shop import ShopBehindProxy
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
 from bench.sale import measure as sale
 from bench.sale.connections import Connections
-from bench.scale_out.quota import Quota
 from bench.visit.visitors import Catalogue
 from bench.web.websystem import STOCK
 from demo.sandbox.records import ChargeBody
 
 AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"
-GOODPUT, UNCONFIRMED, P99 = "goodput, % of capacity", "**charged without confirmation**", "p99 of admitted requests, s"
-COMPLETED_SHARE, WAITED, HAMMERERS = "buyers confirmed, %", "buyers who saw a waiting page", "hammerers, % of wins"
-_HAMMERS_EVERY = 5
+_CAPACITY = "capacity, purchases a second"
 _GUESTS_BESIDE = 0.5  # of the capacity, during a storm or a crawl
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
-_WARMUP_S = 2.0
+_RAMP_S = 3.0  # until as many streams close as open
+_WARMUP_BUYERS = 4  # for each page process, so that each is likely to compile its templates
 _LAG_MAX_S = 0.1  # half of a hammerer's pause
 _OTHERS_MAX = 0.25  # cores. The provider, the mail server and the kernel's networking need a part of this
 
@@ -43,35 +45,43 @@ _Visit = Callable[[Visitor], Coroutine[None, None, None]]
 
 
 class Scenario(Struct, frozen=True):
-    """`multiple` times the capacity arrive each second: buyers, or sign-ins or crawler requests beside some buyers."""
+    """`multiple` times the capacity arrive each second, or `people` in all: buyers, or sign-ins or crawler requests
+    alongside some buyers. `arrivals_s` overrides that of the run, unless it is 0."""
 
+    name: str
     kind: str
     multiple: float
-
-    def __str__(self) -> str:
-        return f"{self.kind}:{self.multiple:g}"
+    people: int
+    arrivals_s: float
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """`capacity` is in purchases a second, and is measured if it is 0. `units` is the stock of a scarce product."""
+    """The options of the command line, whose help describes them."""
 
     scenarios: Sequence[Scenario]
     habits: Habits
     arrivals_s: float
+    drain_s: float
+    window_s: float
     provider_s: float
     capacity: float
     units: int
     products: int
     page_processes: int
-    cores: float
+    cores: int
+    proxy: str
+    bots: int
+    hammerers_percent: int
 
 
 class Result(Struct, kw_only=True):
-    """One scenario in one round. The keys of `figures` are the rows of the report."""
+    """One scenario in one round. The keys of `figures` are the rows of the report. `timelines` contains a value for
+    each `STEP_S`."""
 
     scenario: str
     figures: dict[str, float]
     warnings: list[str]
+    timelines: dict[str, list[float]] = {}
     is_clean: bool = False
     system: str = ""
     round: int = 0
@@ -84,10 +94,11 @@ class _Charges(Struct):
 
 def measure(run: Run, directory: Path, say: Callable[[str], None]) -> list[Result]:
     """Return the result of each scenario. `say` gets lines on the progress. Raises BenchError or ProcessError."""
-    quota, shop = Quota(run.cores), ShopBehindCaddy(run.products, run.page_processes)
+    shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
-            one_round = _Round(run, shop, quota, Connections(provider.port, 1), sale.provider_key(setup), say)
+            machine.pin([provider.pid], os.sched_getaffinity(0))
+            one_round = _Round(run, shop, Connections(provider.port, 1), sale.provider_key(setup), say)
             results, charges = uvloop.run(one_round.run())
         finally:  # if a process has ended, that is the better message
             provider.check()
@@ -112,22 +123,18 @@ def count_unconfirmed(charged: Counter[int], confirmed: set[int]) -> int:
 
 class _Round:
     def __init__(
-        self,
-        run: Run,
-        shop: ShopBehindCaddy,
-        quota: Quota,
-        provider: Connections,
-        key: bytes,
-        say: Callable[[str], None],
+        self, run: Run, shop: ShopBehindProxy, provider: Connections, key: bytes, say: Callable[[str], None]
     ) -> None:
-        self._run, self._shop, self._quota = run, shop, quota
+        self._run, self._shop, self._pids = run, shop, shop.pids()
         self._provider, self._key, self._say = provider, key, say
         self._catalogue = Catalogue(run.products)
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results, and the number of all charges."""
         with closing(self._provider):
-            capacity = await self._capacity()
+            path = await self._warm_up()
+            measured = [] if self._run.capacity else [await self._capacity(path)]
+            capacity = self._run.capacity or measured[0].figures[_CAPACITY]
             self._say(f"the capacity is {capacity:.1f} purchases a second")
             if self._run.provider_s:
                 slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
@@ -140,97 +147,145 @@ class _Round:
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
             result.figures[UNCONFIRMED] = count_unconfirmed(+charged, confirmed)
-        return [result for result, _ in crowds.values()], ledger.total()
+        return measured + [result for result, _ in crowds.values()], ledger.total()
 
-    async def _capacity(self) -> float:
-        """Warm the shop up, and return the purchases a second of a closed loop, or the capacity that was given."""
-        path, seen, run = await self._shop.offer("warm-up", STOCK), Observations(), self._run
-        window_s = 0 if run.capacity else run.arrivals_s / 2
-        begin_s = time.monotonic() + _WARMUP_S
+    async def _warm_up(self) -> str:
+        """Sell a few units of a new product, and return the path of its page."""
+        path, seen = await self._shop.offer("warm-up", STOCK), Observations()
+        count, habits = _WARMUP_BUYERS * self._run.page_processes, Habits(0, 60, reading_s=0.2)
+        await asyncio.gather(*(Visitor(self._shop.port, habits, seen).buy(path) for _ in range(count)))
+        await self._settle(seen)
+        return path
 
-        async def one_after_another() -> None:
-            while time.monotonic() < begin_s + window_s:
-                await Visitor(self._shop.port, Habits(0, 60), seen, is_hammerer=True).buy(path)
-
-        with self._limited():
-            await asyncio.gather(*(one_after_another() for _ in range(_CLOSED_LOOP_BUYERS)))
-        if failed := [one.outcome for one in seen.visitors if one.outcome != COMPLETED]:
+    async def _settle(self, seen: Observations) -> None:
+        if failed := [buyer.outcome for buyer in seen.visitors if buyer.outcome != COMPLETED]:
             raise BenchError(f"{len(failed)} purchases failed before any crowd came. The first: {failed[0]}")
         if not await self._shop.until_idle(self._provider):
-            raise BenchError("the shop did not become idle after the warm-up")
-        if run.capacity:
-            return run.capacity
+            raise BenchError("the shop did not become idle before the first crowd")
+
+    async def _capacity(self, path: str) -> Result:
+        """Measure the purchases a second of a closed loop, and the CPU time of one, with its email and invoice."""
+        seen, from_s = Observations(), time.monotonic() + _RAMP_S
+        to_s = from_s + self._run.window_s
+
+        async def one_after_another() -> None:
+            while time.monotonic() < to_s:
+                buyer = Visitor(self._shop.port, Habits(0, 60), seen, is_hammerer=True)
+                group.create_task(buyer.buy(path))
+                await buyer.has_ended.wait()  # the stream stays open while the next buyer starts
+
+        with self._metered() as (used, warnings):
+            async with asyncio.TaskGroup() as group:
+                for _ in range(_CLOSED_LOOP_BUYERS):
+                    group.create_task(one_after_another())
+            await self._settle(seen)
         # The buyers finish in waves, so each purchase counts with the share of its time that lies in the window.
         shares = (
-            max(0, min(one.ended_s, begin_s + window_s) - max(one.begun_s, begin_s)) / (one.ended_s - one.begun_s)
-            for one in seen.visitors
+            max(0, min(buyer.ended_s, to_s) - max(buyer.begun_s, from_s)) / (buyer.ended_s - buyer.begun_s)
+            for buyer in seen.visitors
         )
-        return sum(shares) / window_s
+        costs_ms = {f"CPU ms a purchase: {role}": 1000 * used[role] / len(seen.visitors) for role in self._pids}
+        figures = {
+            _CAPACITY: sum(shares) / self._run.window_s,
+            "**CPU ms a purchase**": sum(costs_ms.values()),
+            **costs_ms,
+            "streamed pages a purchase": seen.responses.pop("streamed page", 0) / len(seen.visitors),
+        }
+        if seen.responses:
+            warnings.append(f"some requests were not served, which distorts the figures: {dict(seen.responses)}")
+        return Result(scenario="capacity", figures=figures, warnings=warnings)
 
     async def _crowd(self, scenario: Scenario, sku: str, capacity: float) -> tuple[Result, set[int]]:
         """Run a scenario, and return its result and the ids of the orders whose confirmation was seen."""
         run, buyers, others = self._run, Observations(), Observations()
         path = await self._shop.offer(sku, run.units if scenario.kind == SCARCE else STOCK)
-        arrivals = _arrivals(scenario.multiple * capacity, run.arrivals_s)
-        groups: list[tuple[Observations, list[float], _Visit]] = []
+        arrivals_s = scenario.arrivals_s or run.arrivals_s
+        arrivals = _arrivals(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
+        groups: list[tuple[Iterator[Visitor], list[float], _Visit]] = []
         if scenario.kind == SIGN_INS:
             await self._shop.register(len(arrivals))
-            groups.append((others, arrivals, Visitor.sign_in))
+            groups.append((self._people(others), arrivals, Visitor.sign_in))
         elif scenario.kind == CRAWLER:
-            groups.append((others, arrivals, lambda one: one.crawl(self._catalogue)))
-        of_buyers = _arrivals(_GUESTS_BESIDE * capacity, run.arrivals_s) if groups else arrivals
-        groups.append((buyers, of_buyers, lambda one: one.buy(path)))
-        with self._limited() as cpu_seconds:
-            before, busy_s, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
-            await asyncio.gather(*(self._arrive(begun_s, *group) for group in groups))
-            used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
-            seconds, busy_s = time.monotonic() - begun_s, machine.busy_seconds() - busy_s
-        lag_s = percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+            groups.append((self._people(others), arrivals, lambda crawler: crawler.crawl(self._catalogue)))
+        of_buyers = _arrivals(_GUESTS_BESIDE * capacity, arrivals_s) if groups else arrivals
+        groups.append((self._people(buyers), of_buyers, lambda buyer: buyer.buy(path)))
+        bots = await self._bots(sku, path, buyers) if scenario.kind == SCARCE else []
+        # Too late for a fair win, but early enough that units are left for those who jump the queue.
+        late_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
+        groups.append((iter(bots), [late_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
+        memory_mb: list[float] = []
+        with self._metered() as (used, warnings):
+            begun_s = time.monotonic()
+            buyers.closing_s = others.closing_s = begun_s + arrivals_s + run.drain_s
+            crowd = asyncio.gather(*(_arrive(begun_s, buyers, *group) for group in groups))
+            while not crowd.done():
+                await asyncio.wait([crowd], timeout=begun_s + len(memory_mb) + 1 - time.monotonic())
+                memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
+            await crowd
+        seconds, lag_s = time.monotonic() - begun_s, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+        phases, steps = goodput(buyers.visitors, capacity, begun_s + run.habits.typing_s + run.provider_s, arrivals_s)
+        timelines = {
+            "goodput, %": steps,
+            "proxy, MB": [max(memory_mb[start : start + STEP_S]) for start in range(0, len(memory_mb), STEP_S)],
+        }
         figures = {
-            "capacity, purchases a second": capacity,
-            **_figures(run, capacity, begun_s, buyers, others),
+            _CAPACITY: capacity,
+            **(sellout(buyers.visitors, bots, begun_s) if scenario.kind == SCARCE else phases),
+            **outcomes(buyers),
+            "peak memory of the proxy, MB": max(memory_mb),
             "seconds until the last visitor left": seconds,
             **{f"CPU s: {role}": spent for role, spent in used.items()},
             "p99 of the generator's lag, ms": lag_s * 1000,
         }
-        outcomes = (one.outcome for one in buyers.visitors + others.visitors)
-        warnings = []
-        if unexpected := [one for one in outcomes if one not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
+        if others.visitors:
+            figures["sign-ins or crawler requests"] = len(others.visitors)
+            figures["of these, served"] = sum(visitor.outcome == COMPLETED for visitor in others.visitors)
+        endings = (one.outcome for one in buyers.visitors + others.visitors)
+        if unexpected := [one for one in endings if one not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
             warnings.append(f"{len(unexpected)} visitors left at an unexpected page. The first: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
             warnings.append(f"the generator fell behind (by {lag_s:.2f} s at p99), so the crowd was too gentle")
-        if (cores := (busy_s - sum(used.values())) / seconds) > _OTHERS_MAX:
-            warnings.append(f"other processes, with the provider and the mail server, used {cores:.2f} cores")
+        if unsent := (buyers.responses + others.responses)["no descriptor"]:
+            warnings.append(f"{unsent:,} errors are the generator's, which ran out of descriptors. Raise `ulimit -Hn`")
         if not await self._shop.until_idle(self._provider):
             warnings.append("the shop did not become idle afterwards, which may have disturbed the next scenario")
         confirmed = {one.order_id for one in buyers.visitors if one.order_id}
         self._say(
-            f"{scenario}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
-            f"idle after {time.monotonic() - begun_s:.0f} s"
+            f"{scenario.name}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
+            f"idle after {time.monotonic() - begun_s:.0f} s; goodput {[round(step) for step in steps]}"
         )
-        return Result(scenario=str(scenario), figures=figures, warnings=warnings), confirmed
+        return Result(scenario=scenario.name, figures=figures, warnings=warnings, timelines=timelines), confirmed
 
-    async def _arrive(self, begun_s: float, seen: Observations, arrivals: Sequence[float], visit: _Visit) -> None:
-        """Start a visitor at each of these times, however slow the shop is, and wait until all have left."""
-        async with asyncio.TaskGroup() as group:
-            for number, after_s in enumerate(arrivals, 1):
-                await seen.pause_until(begun_s + after_s)
-                visitor = Visitor(self._shop.port, self._run.habits, seen, is_hammerer=number % _HAMMERS_EVERY == 0)
-                group.create_task(visit(visitor))
+    def _people(self, seen: Observations) -> Iterator[Visitor]:
+        percent = self._run.hammerers_percent
+        for number in itertools.count(1):
+            yield Visitor(self._shop.port, self._run.habits, seen, is_hammerer=number * percent % 100 < percent)
+
+    async def _bots(self, sku: str, path: str, seen: Observations) -> list[Visitor]:
+        """Return buyers who already have a cart, hammer, and need no time to type."""
+        other_path, habits = await self._shop.offer(f"decoy-{sku}", STOCK), replace(self._run.habits, typing_s=0)
+        bots = [Visitor(self._shop.port, habits, seen, is_hammerer=True) for _ in range(self._run.bots)]
+        for bot in bots:
+            await bot.prepare(other_path, path)
+        seen.latencies_s.clear()
+        return bots
 
     @contextmanager
-    def _limited(self) -> Iterator[Callable[[], dict[str, float]]]:
-        """Put the shop and Caddy under one quota, and yield a function that returns the CPU time of each role."""
-        roles = self._shop.pids()
+    def _metered(self) -> Iterator[tuple[dict[str, float], list[str]]]:
+        """Yield the CPU seconds of each role and a list of warnings, which are both filled when the block ends."""
+        roles, used, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
         gc.collect()
-        gc.freeze()  # otherwise the visitors of earlier scenarios would make each collection a long pause
-        with self._quota.shared([pid for pids in roles.values() for pid in pids]):
-            yield (
-                lambda: (
-                    {role: machine.cpu_seconds(pids) for role, pids in roles.items()}
-                    | {"generator": time.process_time()}
-                )
-            )
+        gc.disable()  # with thousands of visitors, each collection would be a long pause
+        before = {role: machine.cpu_seconds(pids) for role, pids in roles.items()}
+        busy_s, begun_s = machine.busy_seconds(), time.monotonic()
+        try:
+            yield used, warnings
+        finally:
+            gc.enable()
+        used |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
+        cores = (machine.busy_seconds() - busy_s - sum(used.values())) / (time.monotonic() - begun_s)
+        if cores > _OTHERS_MAX:
+            warnings.append(f"other processes, with the provider and the mail server, used {cores:.2f} cores")
 
     async def _ledger(self) -> Counter[str]:
         """Return the number of the provider's captured charges for each reference."""
@@ -249,29 +304,11 @@ def _arrivals(per_second: float, seconds: float) -> list[float]:
     return sorted(chance.uniform(0, seconds) for _ in range(max(1, round(per_second * seconds))))
 
 
-def _figures(run: Run, capacity: float, begun_s: float, buyers: Observations, others: Observations) -> dict[str, float]:
-    winners = [one for one in buyers.visitors if one.outcome == COMPLETED]
-    # No confirmation can come before the first buyer has typed and the provider has responded.
-    first_s = begun_s + run.habits.typing_s + run.provider_s
-    figures = {
-        "buyers": len(buyers.visitors),
-        GOODPUT: 100 * sum(one.ended_s <= first_s + run.arrivals_s for one in winners) / (capacity * run.arrivals_s),
-        "buyers confirmed": len(winners),
-        COMPLETED_SHARE: 100 * len(winners) / len(buyers.visitors),
-        "buyers who gave up": sum(one.outcome == GAVE_UP for one in buyers.visitors),
-        UNCONFIRMED: 0,  # known when the ledger is read, at the end of the round
-        P99: percentile(sorted(buyers.latencies_s) or [0], 0.99),
-        WAITED: sum(one.has_waited for one in buyers.visitors),
-        "waiting pages for buyers": buyers.responses["waiting"],
-        "429s for buyers": buyers.responses["limited"],
-        "errors for buyers": buyers.responses["error"],
-        f"wins of the first {run.units} buyers": sum(one.outcome == COMPLETED for one in buyers.visitors[: run.units]),
-    }
-    if winners:
-        selling_s = max(run.arrivals_s, max(one.ended_s for one in winners) - first_s)
-        figures["goodput until the last confirmation, %"] = 100 * len(winners) / (capacity * selling_s)
-        figures[HAMMERERS] = 100 * sum(one.is_hammerer for one in winners) / len(winners)
-    if others.visitors:
-        figures["sign-ins or crawler requests"] = len(others.visitors)
-        figures["of these, served"] = sum(one.outcome == COMPLETED for one in others.visitors)
-    return figures
+async def _arrive(
+    begun_s: float, seen: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
+) -> None:
+    """Start a visitor at each of these times, however slow the shop is, and wait until all have left."""
+    async with asyncio.TaskGroup() as group:
+        for after_s in arrivals:
+            await seen.pause_until(begun_s + after_s)
+            group.create_task(visit(next(visitors)))

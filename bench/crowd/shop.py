@@ -1,8 +1,10 @@
-"""Our shop under `python -m bench crowd`: that of `sale`, with the user service and the pages, behind Caddy."""
+"""Our shop under `python -m bench crowd`: that of `sale`, with the user service and the pages, behind a proxy."""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import secrets
 import time
 from collections import defaultdict
@@ -12,7 +14,7 @@ from contextlib import closing
 import msgspec
 
 import kvstore
-from bench.common import machine, proxy
+from bench.common import machine, nginx, proxy
 from bench.common.results import BenchError
 from bench.sale import measure as sale
 from bench.sale.connections import Connections
@@ -28,19 +30,24 @@ from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import python
 from tests.support.rig.shop import ServiceProcess
 
+PROXIES = ("caddy", "nginx")
+_CADDY_UNIT = proxy.CADDYFILE.parent / "caddy.service.d/own-shop.conf"
 _AS_DEPLOYED = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 _TICK_S = 0.25  # /proc counts CPU time in steps of 10 ms, so a shorter time cannot show that the shop is idle
 _IDLE_CORES = 0.25  # an idle shop uses much less, and one with requests in flight a core or more
 _IDLE_WITHIN_S = 60.0  # several times as long as a payment that has timed out waits for its retry
 
 
-class ShopBehindCaddy(OurShop):
-    """Caddy listens on `port`. The catalogue contains the first `products` products of the seed, without images."""
+class ShopBehindProxy(OurShop):
+    """The proxy listens on `port`. The catalogue contains the first `products` products of the seed, without images.
 
-    def __init__(self, products: int, page_processes: int) -> None:
+    The shop and its proxy are pinned to `cores`. Until `stop`, this process is pinned to the other cores, if any."""
+
+    def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int) -> None:
         super().__init__()
         self.port = 0
         self._products, self._page_processes = products, page_processes
+        self._proxy_name, self._cores = proxy_name, cores
 
     def pids(self) -> dict[str, list[int]]:
         """Return the processes that would run on the shop's server, by role."""
@@ -94,7 +101,8 @@ class ShopBehindCaddy(OurShop):
         async with kvstore.connect(self._url(ADMIN)) as store:
             async for record in store.scan(prefix=ORDERS):
                 order = decode_order(record.value)
-                found[order.lines[0].sku.lower()][order.id] = f"Order {order.number}"
+                for line in order.lines:
+                    found[line.sku.lower()][order.id] = f"Order {order.number}"
         return found
 
     def _check_counts(self, report: Report, paid: int, sales: int) -> None:
@@ -118,7 +126,17 @@ class ShopBehindCaddy(OurShop):
         asyncio.run(shop.start("users", "pages"))
         pages.wait_for_log('"listening"', self._page_processes)
         upstreams = {"pages": pages_port, "users": users_port, "orders": setup.port}
-        self._roles["caddy"] = [self._ends.enter_context(proxy.running(setup.directory, self.port, upstreams))]
+        cores = sorted(os.sched_getaffinity(0))
+        self._ends.callback(machine.pin, [os.getpid()], cores)
+        # The proxy inherits its cores from us, because Caddy chooses its number of threads when it starts.
+        machine.pin([os.getpid(), *(pid for pids in self.pids().values() for pid in pids)], cores[-self._cores :])
+        if self._proxy_name == "nginx":
+            running = nginx.running(setup.directory, self.port, upstreams)
+        else:
+            go_settings = dict(re.findall(r"\b(GO[A-Z]+)=(\S+)", _CADDY_UNIT.read_text()))
+            running = proxy.running(setup.directory, self.port, upstreams, go_settings)
+        self._roles["proxy"] = [self._ends.enter_context(running)]
+        machine.pin([os.getpid(), self._roles["mail server"][0].pid], cores[: -self._cores] or cores)
 
     async def _fill(self) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:

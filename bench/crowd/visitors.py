@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import gzip
 import itertools
+import math
 import random
 import re
+import resource
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
-from contextlib import closing
+from contextlib import aclosing, closing, suppress
 from urllib.parse import urlencode
 
 from msgspec import Struct
 
 from bench.common.results import BenchError
-from bench.sale.connections import Connection, client_address
+from bench.crowd.stream import StreamingConnection
+from bench.sale.connections import client_address
 from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, email_of, search_words
 from services.pages.wording import LINE_PROBLEMS, REFUSALS
@@ -24,7 +27,12 @@ from services.pages.wording import LINE_PROBLEMS, REFUSALS
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
 _HAMMER_S = 0.2
 _RETRY_S = 2.0  # a person reads an error page, and then presses its button
-_RELOAD_S = 1.0  # of an order's page while the payment is pending. With JavaScript, it would update itself
+_RELOAD_S = 1.0  # of an order's page that has no stream, while the payment is pending
+_RECONNECT_S = (0.5, 1, 2, 5)  # as in live.js
+_SPARE_DESCRIPTORS = 2000  # for requests in flight, which idle connections must not use up
+_LIVE = b"stream-lost"  # live.js opens a stream if the page contains this class
+_SHOWN_EVENT = re.compile(rb'data-shown-event="(\d+)"')
+_PAID = b"<dt>Paid</dt>"
 _REDIRECTS_MAX = 5  # a form needs one
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _SORTS = ("", "name", "price", "newest")
@@ -41,10 +49,11 @@ _sources = map(client_address, itertools.count())
 
 class Habits(Struct, frozen=True):
     """A buyer types for `typing_s` at the checkout. A visitor waits up to `patience_s` for the checkout or a sign-in,
-    and a buyer as long again for the confirmation."""
+    and a buyer as long again for the confirmation, which then stays open for `reading_s`."""
 
     typing_s: float
     patience_s: float
+    reading_s: float = 3.0  # long enough for the invoice to change the page
 
 
 class Observations:
@@ -52,16 +61,20 @@ class Observations:
 
     - `latencies_s`: of each request that got neither a waiting page nor 429. An abandoned one counts until then.
     - `responses`: the number of waiting pages ("waiting"), of 429s ("limited"), and of 5xx or resets ("error").
-    - `lags_s`: how late the generator was after each pause."""
+      Streams add "streamed page" and "stream failed", and the generator's own limit adds "no descriptor".
+    - `lags_s`: how late the generator was after each pause.
+    - `closing_s`: when the observation ends, and all who have not reached the checkout leave."""
 
     def __init__(self) -> None:
         self.visitors: list[Visitor] = []
         self.latencies_s: list[float] = []
         self.responses = Counter[str]()
         self.lags_s: list[float] = []
+        self.closing_s = math.inf
 
     async def pause_until(self, due_s: float) -> None:
-        await asyncio.sleep(due_s - time.monotonic())
+        if (left_s := due_s - time.monotonic()) > 0:  # otherwise only one person could arrive in each turn of the loop
+            await asyncio.sleep(left_s)
         self.lags_s.append(time.monotonic() - due_s)
 
 
@@ -73,29 +86,41 @@ class Visitor(Browser):
     """One person, whose browser loads no images. A hammerer ignores `Retry-After`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or the description of an
-    unexpected page, and `ended_s` is the time of leaving. `order_id` is 0 unless a confirmation was shown."""
+    unexpected page. `has_ended` is set as soon as that is known, at `ended_s`. `order_id` is 0 unless a confirmation
+    was shown. A buyer reached the checkout or left at `queued_until_s`, and submitted the order at `ordered_s`."""
+
+    _connection: StreamingConnection
 
     def __init__(self, port: int, habits: Habits, seen: Observations, *, is_hammerer: bool = False) -> None:
         source = next(_sources)
-        super().__init__(Connection(source), port, source, {}, defaultdict(list))
+        super().__init__(StreamingConnection(source), port, source, {}, defaultdict(list))
         self.is_hammerer, self.has_waited, self.outcome, self.order_id = is_hammerer, False, "", 0
-        self.begun_s = self.ended_s = time.monotonic()
+        self.begun_s = self.queued_until_s = self.ordered_s = self.ended_s = time.monotonic()
+        self.has_ended = asyncio.Event()
         self._habits, self._seen, self._mailbox = habits, seen, f"buyer-{source}@example.com"
         self._number = len(seen.visitors)
         seen.visitors.append(self)
 
+    async def prepare(self, other_path: str, product_path: str) -> None:
+        """Do what a bot does before a sale: put another product into the cart, and load the form of the wanted one."""
+        async with asyncio.timeout(self._habits.patience_s):
+            await self.open("product", other_path)
+            await self.press("cart", "Add to cart")
+            await self.open("product", product_path)
+
     async def buy(self, product_path: str) -> None:
+        self.begun_s = time.monotonic()
         await self._attempt(self._buy(product_path))
 
     async def sign_in(self) -> None:
-        await self._attempt(asyncio.wait_for(self._sign_in(), self._habits.patience_s))
+        await self._attempt(asyncio.wait_for(self._sign_in(), self._patience_s()))
 
     async def crawl(self, catalogue: Catalogue) -> None:
         """Request one list that is in no cache, and never retry."""
         chance = random.Random(self._number)
         words = search_words(chance.choice(catalogue.products), is_narrow=False) if self._number % 2 else ""
         query = {"q": words, "sort": chance.choice(_SORTS), "currency": "EUR", "max_price": 50 + self._number}
-        await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._habits.patience_s))
+        await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._patience_s()))
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, and follow redirects. Repeat each request until the shop serves it."""
@@ -120,26 +145,66 @@ class Visitor(Browser):
         with closing(self._connection):  # whoever gives up closes the tab
             try:
                 await steps
-                self.outcome = COMPLETED
+                self._end(COMPLETED)
             except TimeoutError:
-                self.outcome = GAVE_UP
+                self._end(GAVE_UP)
             except (_Left, BenchError) as error:
-                self.outcome = str(error)
-        self.page, self.ended_s = b"", time.monotonic()
+                self._end(str(error))
+        self.page = b""
+
+    def _end(self, outcome: str) -> None:
+        if not self.outcome:
+            self.outcome, self.ended_s = outcome, time.monotonic()
+            self.has_ended.set()
+
+    def _patience_s(self) -> float:
+        return min(self._habits.patience_s, self._seen.closing_s - time.monotonic())
 
     async def _buy(self, product_path: str) -> None:
-        async with asyncio.timeout(self._habits.patience_s):
-            await self.open("product", product_path)
-            await self.press("cart", "Add to cart")
-            await self.press("checkout", "Go to checkout")
+        try:
+            async with asyncio.timeout(self._patience_s()):
+                if self.path != product_path:
+                    await self.open("product", product_path)
+                await self.press("cart", "Add to cart")
+                await self.press("checkout", "Go to checkout")
+        finally:
+            self.queued_until_s = time.monotonic()
         await self._pause(self._habits.typing_s)
-        async with asyncio.timeout(self._habits.patience_s):
+        self.ordered_s = time.monotonic()
+        async with asyncio.timeout(self._habits.patience_s) as leaving:
             await self.press("order", "Order and pay", {**_ADDRESS, "email": self._mailbox})
-            while b"<dt>Paid</dt>" not in self.page:
-                self.expect(b'role="alert"', is_shown=False)
+            self._read_order(leaving)
+            while not (self.order_id or _LIVE in self.page):
                 await self._pause(_HAMMER_S if self.is_hammerer else _RELOAD_S)
                 await self.open("order", self.path)
-        self.order_id = int(self.path.removeprefix("/orders/").partition("?")[0])
+                self._read_order(leaving)
+            if _LIVE in self.page:
+                await self._follow_order(leaving)
+
+    def _read_order(self, leaving: asyncio.Timeout) -> None:
+        """Record the first confirmation, and leave `reading_s` later."""
+        if _PAID not in self.page:
+            self.expect(b'role="alert"', is_shown=False)
+        elif not self.order_id:
+            self.order_id = int(self.path.removeprefix("/orders/").partition("?")[0])
+            self._end(COMPLETED)
+            leaving.reschedule(asyncio.get_running_loop().time() + self._habits.reading_s)
+
+    async def _follow_order(self, leaving: asyncio.Timeout) -> None:
+        """Read the page's stream and reconnect, as live.js does, until the visitor leaves."""
+        path = self.path
+        if shown := _SHOWN_EVENT.search(self.page):
+            path += f"{'&' if '?' in path else '?'}shown_event={shown[1].decode()}"
+        for pause_s in itertools.chain(_RECONNECT_S, itertools.repeat(_RECONNECT_S[-1])):
+            request, path = self._encoded(path, "text/event-stream", None), self.path
+            with suppress(OSError, EOFError):
+                async with aclosing(self._connection.events(self._port, request)) as events:
+                    async for event in events:
+                        self.page = event
+                        self._seen.responses["streamed page"] += 1
+                        self._read_order(leaving)
+            self._seen.responses["stream failed"] += 1
+            await self._pause(pause_s)
 
     async def _sign_in(self) -> None:
         await self.open("sign in", "/sign-in")
@@ -154,7 +219,22 @@ class Visitor(Browser):
             raise self._failure(f"got the status {status}")
 
     async def _pause(self, seconds: float) -> None:
+        if (transport := self._connection.transport) and not transport.is_closing():
+            # Linux assigns the lowest free descriptor, so a high one means that few are left.
+            limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+            if seconds and transport.get_extra_info("socket").fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
+                self._connection.close()
         await self._seen.pause_until(time.monotonic() + seconds)
+
+    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        """Repeat the request once if the proxy closes a reused connection, as browsers do."""
+        if self._connection.transport is not None:
+            try:
+                return await super()._request(path, accept, form)
+            except BenchError:
+                if self._connection.transport is not None:
+                    raise
+        return await super()._request(path, accept, form)
 
     async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
         """Send one request, show its response, and return the status and the head. A broken connection is a 502."""
@@ -162,7 +242,9 @@ class Visitor(Browser):
         try:
             try:
                 status, head, body = await self._request(path, "text/html", form)
-            except BenchError:
+            except BenchError as error:
+                if "too many open files" in str(error).lower():
+                    seen.responses["no descriptor"] += 1
                 self._connection.close()
                 status, head, body = 502, b"", b""
             if _is_refusal(status):

@@ -6,7 +6,7 @@ The processes get new groups. No existing group is changed.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -37,24 +37,23 @@ class Quota:
         """Limit children of this process during the block. Then move them back, and remove their groups."""
         with ExitStack() as stack:
             for pid in pids:
-                stack.enter_context(self.shared([pid]))
+                stack.enter_context(self._limited(pid))
             yield
 
     @contextmanager
-    def shared(self, pids: Sequence[int]) -> Iterator[None]:
-        """Do the same with one group, so that the processes get `share` together."""
+    def _limited(self, pid: int) -> Iterator[None]:
         quota_us = round(self.share * PERIOD_US)
         v1 = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
         settings = v1 if self._is_v1 else {"cpu.max": f"{quota_us} {PERIOD_US}"}
-        group = self._parent / f"kvstore-bench-{pids[0]}"
+        group = self._parent / f"kvstore-bench-{pid}"
         with ExitStack() as stack:
             try:
                 group.mkdir()
                 stack.callback(self._remove, group)
-                for name, value in (*settings.items(), *(("cgroup.procs", pid) for pid in pids)):
+                for name, value in (*settings.items(), ("cgroup.procs", pid)):
                     (group / name).write_text(str(value))
             except OSError as error:
-                raise BenchError(f"cannot limit process {pids[0]} in {group}: {error}. {_HELP}") from None
+                raise BenchError(f"cannot limit process {pid} in {group}: {error}. {_HELP}") from None
             yield
 
     def _remove(self, group: Path) -> None:

@@ -7,6 +7,7 @@ when the pages change what they remember about a visitor. It runs no scripts.
 from __future__ import annotations
 
 import gzip
+import math
 import re
 import time
 from collections import defaultdict
@@ -26,6 +27,7 @@ _FILES = {
 _TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-type: text/css"}
 _MAY_BE_KEPT = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
 _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
+_MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _FORM = re.compile(rb"<form\b.*?</form>", re.DOTALL)
 _REDIRECTS_MAX = 5  # a form needs one, and the renewal of a session one more
@@ -51,6 +53,7 @@ class Browser:
             f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
         )
         self._cache: set[bytes] = set()
+        self._expiries_s: dict[bytes, float] = {}  # of the cookies
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page, or post a form to it. Follow redirects, and then fetch the files that the cache lacks."""
@@ -116,7 +119,13 @@ class Browser:
         if _MAY_BE_KEPT.search(head):
             self._cache.add(file)
 
-    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+    def _drop_expired_cookies(self) -> None:
+        for name, expiry_s in self._expiries_s.items():
+            if expiry_s <= time.monotonic():
+                self._cookies.pop(name, None)
+
+    def _encoded(self, path: str, accept: str, form: bytes | None) -> bytes:
+        self._drop_expired_cookies()
         line = f"{'GET' if form is None else 'POST'} {path}"
         site = "same-origin" if self.page else "none"
         request = f"{line} HTTP/1.1\r\n{self._headers}Accept: {accept}\r\nSec-Fetch-Site: {site}\r\n".encode()
@@ -125,16 +134,20 @@ class Browser:
         if form is not None:
             request += f"Origin: {self._origin}\r\nContent-Length: {len(form)}\r\n".encode()
             request += b"Content-Type: application/x-www-form-urlencoded\r\n"
+        return b"%b\r\n%b" % (request, form or b"")
+
+    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
         try:
             if self._connection.transport is None:
                 await self._connection.open(self._port)
-            status, head, body = await self._connection.ask(b"%b\r\n%b" % (request, form or b""))
+            status, head, body = await self._connection.ask(self._encoded(path, accept, form))
         except OSError as error:
-            raise BenchError(f"{line}: {error}") from None
+            raise BenchError(f"{path}: {error}") from None
         for name, value, attributes in _COOKIE.findall(head):
             self._cookies[name] = value
-            if b"max-age=0" in attributes.lower():
-                del self._cookies[name]
+            age = _MAX_AGE.search(attributes)
+            self._expiries_s[name] = time.monotonic() + int(age[1]) if age else math.inf
+        self._drop_expired_cookies()
         return status, head, body
 
 

@@ -11,7 +11,8 @@ from bench.commands.compare import TREE, Comparison
 from bench.commands.crowd import Crowds
 from bench.commands.http import CONNECTIONS, check_taken
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
-from bench.crowd.measure import GOODPUT, P99, UNCONFIRMED, Result
+from bench.crowd.figures import GOODPUT, UNCONFIRMED
+from bench.crowd.measure import Result
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
 from tests.support.imports import ROOT
@@ -64,7 +65,7 @@ def test_the_readme_shows_the_medians_of_this_trees_crowds_unless_an_audit_faile
         results = [
             Result(
                 system=system, scenario=scenario, warnings=[], is_clean=is_clean,
-                figures={GOODPUT: goodput, UNCONFIRMED: 0, P99: 3},
+                figures={GOODPUT: goodput, UNCONFIRMED: 0},
             )
             for system, scenario, goodput in runs
         ]  # fmt: skip

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections import Counter
 
 import pytest
@@ -9,8 +11,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from bench.common.results import BenchError
+from bench.crowd import figures
 from bench.crowd.measure import count_unconfirmed
-from bench.crowd.visitors import COMPLETED, GAVE_UP, Habits, Observations, Visitor
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
 from tests.support.patience import PATIENCE_S
 
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
@@ -19,12 +22,27 @@ _NEXT = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
 _REQUESTS = 7  # of a purchase: four pages and three forms
 
 
-async def buy(retry_after_s: int, patience_s: float, *, is_hammerer: bool) -> tuple[Visitor, Observations]:
-    """Buy in a shop that serves a request only when it is repeated unchanged, with the waiting page's cookie."""
+async def buy(
+    retry_after_s: int, patience_s: float, *, is_hammerer: bool, closes_in_s: float = math.inf
+) -> tuple[Visitor, Observations]:
+    """Buy in a shop that serves a request only when it is repeated unchanged, with the waiting page's cookie.
+    Only the order's stream shows the payment, and the idle connection is closed just as the cart is requested."""
     refused: list[object] = []
+    to_close = ["/cart"]
 
-    async def respond(request: web.Request) -> web.Response:
+    async def respond(request: web.Request) -> web.StreamResponse:
         assert request.remote != "127.0.0.1"
+        if request.path in to_close and request.transport:
+            to_close.clear()
+            request.transport.abort()
+            return web.Response()
+        if request.headers["Accept"] == "text/event-stream":
+            assert request.query["shown_event"] == "3"
+            stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+            await stream.prepare(request)
+            for chunk in (b":\n\ndata: <dt>Pa", b"id</dt>\n\n"):
+                await stream.write(chunk)
+            return stream
         sent = request.method, request.path, await request.read()
         if refused[-1:] != [sent] or request.cookies["ticket"] != str(len(refused)):
             refused.append(sent)
@@ -36,13 +54,14 @@ async def buy(retry_after_s: int, patience_s: float, *, is_hammerer: bool) -> tu
             return web.Response(status=303, headers={"Location": _NEXT[request.path]})
         if request.path in _BUTTONS:
             return web.Response(text=f'<form method="post">{_FIELDS}<button>{_BUTTONS[request.path]}</button></form>')
-        return web.Response(text="<dt>Paid</dt>")
+        return web.Response(text='<p class="stream-lost" data-shown-event="3">')
 
     app, seen = web.Application(), Observations()
     app.router.add_route("*", "/{path:.*}", respond)
     async with TestServer(app) as server:
         assert server.port is not None
-        visitor = Visitor(server.port, Habits(0, patience_s), seen, is_hammerer=is_hammerer)
+        visitor = Visitor(server.port, Habits(0, patience_s, reading_s=0), seen, is_hammerer=is_hammerer)
+        seen.closing_s = time.monotonic() + closes_in_s
         await visitor.buy("/product")
     return visitor, seen
 
@@ -51,14 +70,33 @@ async def buy(retry_after_s: int, patience_s: float, *, is_hammerer: bool) -> tu
 async def test_a_buyer_repeats_each_request_until_it_is_admitted(retry_after_s: int, is_hammerer: bool) -> None:
     visitor, seen = await buy(retry_after_s, PATIENCE_S, is_hammerer=is_hammerer)
     assert (visitor.outcome, visitor.order_id, visitor.has_waited) == (COMPLETED, 7, True)
-    assert seen.responses == {"waiting": _REQUESTS}
+    assert [seen.responses[kind] for kind in ("waiting", "error", "streamed page")] == [_REQUESTS, 0, 1]
     assert len(seen.latencies_s) == _REQUESTS
 
 
-async def test_a_patient_buyer_obeys_retry_after_and_gives_up() -> None:
-    visitor, seen = await buy(3600, 0.5, is_hammerer=False)
+@pytest.mark.parametrize(("patience_s", "closes_in_s"), [(0.2, math.inf), (3600, 0.2)])
+async def test_a_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, closes_in_s: float) -> None:
+    visitor, seen = await buy(3600, patience_s, is_hammerer=False, closes_in_s=closes_in_s)
     assert (visitor.outcome, visitor.order_id) == (GAVE_UP, 0)
     assert seen.responses["waiting"] <= 1
+
+
+def test_the_figures_of_a_sale_in_which_a_bot_jumps_the_queue() -> None:
+    seen = Observations()
+    visits = [(5, 6, COMPLETED), (0, 2, COMPLETED), (1, 14, COMPLETED), (2, 30, GAVE_UP), (3, 20, SOLD_OUT)]
+    for begun_s, ended_s, outcome in visits:
+        buyer = Visitor(0, Habits(0, 0), seen)
+        buyer.begun_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = begun_s, ended_s, ended_s, outcome
+    assert figures.goodput(seen.visitors, 1, 0, 10) == ({figures.GOODPUT: 20, figures.DRAINING: 5}, [20, 10, 0])
+    assert round(figures.outcomes(seen)[figures.EARLIEST]) == 67
+    assert figures.sellout(seen.visitors, seen.visitors[:1], 0) == {
+        "last sale, s": 14,
+        "bots' wins": 1,
+        "bots' proportional share of the wins": 0.6,
+        "p99 of the losers' wait after it, s": 16,
+        "losers told within 25 s, %": 50,
+        "losers never told": 1,
+    }
 
 
 def test_each_charge_needs_a_confirmation_of_its_own() -> None:

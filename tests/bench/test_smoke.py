@@ -27,7 +27,7 @@ _SMALLEST = {
     "sale": "--buyers 4 --window 0.5",
     "visit": "--products 10 --visitors 4 --window 0.5",
     "crowd": "--scenarios scarce:5,sign-ins:1,crawler:1 --capacity 2 --arrivals 1 --typing 0 --patience 120 --units 3 "
-    "--products 10 --page-processes 2",
+    "--products 10 --page-processes 2 --bots 1",
     "scale-out": "--up-to 2 --share 0.5 --products 10 --bare --window 0.5",
     "compare": "HEAD --workloads put --peers none --window 1",
     "tail": "--peers none --records 100 --most 1 --single 1 --seconds 1",
@@ -96,10 +96,9 @@ def test_throughput_is_measured(results: Results, command: str) -> None:
 
 
 @needs("caddy")
-@needs_cgroups()
 def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     scarce, *beside_others = (one["figures"] for one in read(results("crowd"))["results"])
-    assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (10, 3, 0)
+    assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (11, 3, 0)
     assert scarce["**charged without confirmation**"] == 0
     assert [(one["buyers confirmed"], one["of these, served"]) for one in beside_others] == [(1, 2), (1, 2)]
     assert (results("crowd").parent / "build/bench/crowd.png").exists()

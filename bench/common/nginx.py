@@ -1,0 +1,47 @@
+"""nginx in front of a shop, with the configuration that we ship. Addresses and paths differ, and TLS is off."""
+
+from __future__ import annotations
+
+import re
+import resource
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.common.processes import require
+from bench.common.results import BenchError
+from tests.support.rig.cluster import ROOT
+from tests.support.rig.process import Process
+
+_SHIPPED = ROOT / "deploy/nginx"
+_PORTS = {"pages": 8000, "users": 8001, "orders": 8002}
+_TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+
+
+@contextmanager
+def running(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterator[Process]:
+    """Run nginx as a single process, with the arguments of `proxy.running`. Raises BenchError or ProcessError."""
+    site = (_SHIPPED / "services.conf").read_text() + (_SHIPPED / "shop.conf").read_text()
+    changes = {
+        **{rf"127\.0\.0\.1:{shipped}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, shipped in _PORTS.items()},
+        r"server \{\s+listen 80 [^}]*\}": "",  # the redirect to https
+        r"(?m)^ *(listen \[::\]|ssl_).*": "",
+        r"listen 443 ssl( http2)?": f"listen 127.0.0.1:{port}",
+        r"/var/\w+/nginx": str(directory),
+    }
+    for pattern, replacement in changes.items():
+        site, count = re.subn(pattern, replacement, site)
+        if not count:
+            raise BenchError(f"{_SHIPPED} no longer contains {pattern!r}. Update bench/common/nginx.py")
+    site = site.replace("/etc/nginx/conf.d", str(_SHIPPED))
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMPORARY)
+    (directory / "nginx.conf").write_text(
+        "daemon off; master_process off; pid nginx.pid;\n"
+        f"events {{ worker_connections {descriptors * 9 // 10}; }}\n"  # the rest is for cached files
+        f"http {{\naccess_log off;\n{paths}{site}}}\n"
+    )
+    command = [require("nginx", "nginx", ["/usr/sbin"]), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr"]
+    with Process(directory / "nginx.log", command) as nginx:
+        nginx.wait_for_port(port)
+        yield nginx

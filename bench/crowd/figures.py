@@ -1,0 +1,80 @@
+"""Computes the rows of the report from what the buyers saw. bench/README.md defines them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bench.common.results import percentile
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor
+
+GOODPUT, DRAINING = "goodput while people arrive, %", "goodput while the queue drains, %"
+UNCONFIRMED, P99 = "**charged without confirmation**", "p99 of admitted requests, s"
+EARLIEST, WAITED = "winners who arrived earliest, %", "buyers who saw a waiting page"
+STEP_S = 10  # of the figures over time
+_DRAIN_MIN_S = 5.0  # a shorter time contains too few purchases for a rate
+_NOTICE_S = 25
+
+
+def goodput(
+    buyers: Sequence[Visitor], capacity: float, first_s: float, arrivals_s: float
+) -> tuple[dict[str, float], list[float]]:
+    """Return the goodput in each phase and in each `STEP_S`, in percent of the capacity, until the queue is empty.
+    `first_s` is the earliest time at which a confirmation is possible."""
+    sales_s = [buyer.ended_s - first_s for buyer in buyers if buyer.outcome == COMPLETED]
+    end_s = max(arrivals_s, max(buyer.queued_until_s for buyer in buyers) - first_s)
+
+    def between(from_s: float, to_s: float) -> float:
+        return 100 * sum(from_s <= sale_s < to_s for sale_s in sales_s) / (capacity * (to_s - from_s))
+
+    phases = {GOODPUT: between(0, arrivals_s)}
+    if end_s - arrivals_s >= _DRAIN_MIN_S:
+        phases[DRAINING] = between(arrivals_s, end_s)
+    starts_s = range(0, round(end_s / STEP_S) * STEP_S, STEP_S)
+    return phases, [between(start_s, min(start_s + STEP_S, end_s)) for start_s in starts_s]
+
+
+def outcomes(seen: Observations) -> dict[str, float]:
+    """Return who bought, and what the buyers had to put up with."""
+    buyers = sorted(seen.visitors, key=lambda buyer: buyer.begun_s)
+    winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
+    figures = {
+        "buyers": len(buyers),
+        "buyers confirmed": len(winners),
+        "buyers who gave up": sum(buyer.outcome == GAVE_UP for buyer in buyers),
+        UNCONFIRMED: 0,  # known when the ledger is read, at the end of the round
+        P99: percentile(sorted(seen.latencies_s) or [0], 0.99),
+        WAITED: sum(buyer.has_waited for buyer in buyers),
+        "waiting pages for buyers": seen.responses["waiting"],
+        "429s for buyers": seen.responses["limited"],
+        "errors for buyers": seen.responses["error"],
+        "streams that failed": seen.responses["stream failed"],
+    }
+    if winners:
+        figures |= {
+            EARLIEST: 100 * sum(buyer.outcome == COMPLETED for buyer in buyers[: len(winners)]) / len(winners),
+            "hammerers, % of wins": 100 * sum(winner.is_hammerer for winner in winners) / len(winners),
+            "longest wait for a confirmation, s": max(winner.ended_s - winner.ordered_s for winner in winners),
+        }
+    return figures
+
+
+def sellout(buyers: Sequence[Visitor], bots: Sequence[Visitor], begun_s: float) -> dict[str, float]:
+    """Return how a sale of scarce goods ended. `buyers` includes the bots."""
+    sales_s = [buyer.ended_s for buyer in buyers if buyer.outcome == COMPLETED]
+    if not sales_s:
+        return {}
+    last_s = max(sales_s)
+    figures = {
+        "last sale, s": last_s - begun_s,
+        "bots' wins": sum(bot.outcome == COMPLETED for bot in bots),
+        "bots' proportional share of the wins": len(sales_s) * len(bots) / len(buyers),
+    }
+    if losers := [buyer for buyer in buyers if buyer.outcome != COMPLETED]:
+        waits_s = {loser: max(0, loser.ended_s - max(last_s, loser.begun_s)) for loser in losers}
+        told_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome == SOLD_OUT]
+        figures |= {
+            "p99 of the losers' wait after it, s": percentile(sorted(waits_s.values()), 0.99),
+            f"losers told within {_NOTICE_S} s, %": 100 * sum(wait_s <= _NOTICE_S for wait_s in told_s) / len(losers),
+            "losers never told": len(losers) - len(told_s),
+        }
+    return figures
