@@ -693,13 +693,14 @@ class EventBody(Struct, frozen=True):
 class OrderPageBody(OverviewBody, frozen=True):
     """The overview of an order, with all else that its page shows. `contact` is null unless the order is the caller's.
     `documents` are those that are issued, and `waiting_documents` more will follow in a moment. `pictures` has the hash
-    of each product's image, by SKU."""
+    of each product's image, by SKU. Send `last_event` as `Last-Event-ID` to stream the changes after this overview."""
 
     contact: ContactBody | None
     events: Page[EventBody]
     documents: list[Summary]
     waiting_documents: int
     pictures: dict[str, str]
+    last_event: int = 0
 
 
 class IntervalStatistics(Struct, frozen=True):

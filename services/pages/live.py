@@ -1,7 +1,8 @@
 """Sends a page again whenever it changes: server-sent events, each with the whole HTML.
 
 So the same template makes a page with and without JavaScript. The script (`static/live.js`) only has to bring the
-browser's page up to date. The first event comes at once, so nothing is missed between the page and its stream.
+browser's page up to date. Nothing is missed between a page and its stream: the stream either continues after the event
+that the parameter `shown_event` names, or starts with the whole page.
 
 A stream ends if the visitor's token expires, if a service fails, or after `LIFE_S`. Then the script opens a new one,
 and the visitor's rights are checked again.
@@ -10,6 +11,7 @@ and the visitor's rights are checked again.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -21,7 +23,7 @@ from aiohttp import web
 
 from services.pages.rendering import View
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.visit import Visit
+from services.pages.visitor.visit import SHOWN_EVENT, Visit
 from services.shared.http.client_addresses import counted_client
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE, began_to_stream
@@ -49,8 +51,8 @@ class Streams:
         changes: AsyncGenerator[None, None],
         remember: Callable[[web.StreamResponse], None],
     ) -> web.StreamResponse:
-        """Send the page at once, and then whenever `changes` yields. `remember` adds the cookie to the response. Raises
-        `Refusal` if the stream cannot begin."""
+        """Send the page unless the browser already shows it, and then whenever `changes` yields. `remember` adds the
+        cookie to the response. Raises `Refusal` if the stream cannot begin."""
         request, visit.is_stream = visit.request, True
         visitor = visit.user.user_id if visit.user is not None else counted_client(request)
         if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_EACH_MAX:
@@ -63,9 +65,11 @@ class Streams:
                 raise Refusal("not_found", 404)
             return b"data: %b\n\n" % b"\ndata: ".join(view.html(visit).splitlines())
 
+        if re.fullmatch(r"[0-9]{1,6}", shown := visit.parameter(SHOWN_EVENT)):
+            visit.shown_event = int(shown)
         self._open[visitor] += 1
         try:
-            first = await event()
+            first = b":\n\n" if visit.shown_event else await event()
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
             add_headers(response, request)
             remember(response)

@@ -33,7 +33,7 @@ _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 _BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
 
 
-class OrderView(OrderPageBody, frozen=True):
+class OrderView(OrderPageBody, frozen=True, kw_only=True):
     """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
 
     names: dict[str, str]
@@ -107,6 +107,7 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
     get, path, after = visit.orders.get, order_path(visit), visit.parameter("starting_after")
     page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_SHOWN, starting_after=after)
+    visit.shown_event = page.last_event
     fields = msgspec.structs.asdict(page)
     # The details come second. So the address that staff see is never older than the version in their forms.
     if visit.is_staff:
@@ -122,8 +123,8 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
 
 
 def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
-    """Yield whenever this page's order has new events."""
-    return visit.orders.changes(order_path(visit, "/events/stream"))
+    """Yield whenever this page's order has an event that the browser does not show yet."""
+    return visit.orders.changes(order_path(visit, "/events/stream"), lambda: visit.shown_event)
 
 
 async def cancel_order(visit: Visit) -> None:

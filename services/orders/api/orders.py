@@ -299,6 +299,7 @@ class OrderEndpoints:
             documents=[one for one in issued if one.kind.is_for_customer or call.caller.is_staff],
             waiting_documents=max(0, order.documents - len(issued)),
             pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
+            last_event=order.events,  # `events` is read later, and may be ahead of the overview
         )
         return json_response(encode(body))
 

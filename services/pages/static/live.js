@@ -19,15 +19,19 @@ async function findOutWhy() {
   else if (failures > 0) document.body.dataset.stream = "lost";
 }
 
-function follow() {
+// Only a page that has just loaded passes `shownEvent`. Later streams start with the whole page, because some changes
+// have no event, such as a deadline that has passed.
+function follow(shownEvent = "") {
   clearTimeout(timer);
   source?.close();
   // A browser has only six connections to a site, so hidden tabs give theirs back.
   if (document.hidden) return;
-  source = new EventSource(address);
+  const url = new URL(location.href);
+  url.searchParams.set("shown_event", shownEvent);
+  source = new EventSource(url);
+  source.onopen = () => (document.body.dataset.stream = "open");
   source.onmessage = (event) => {
     failures = 0;
-    document.body.dataset.stream = "open";
     if (performance.now() > NOTICE_MS && !document.querySelector("[data-keep]")) {
       for (const sentence of document.querySelectorAll("#notice, #refusal")) sentence.remove();
     }
@@ -54,6 +58,6 @@ for (const type of ["input", "submit"]) {
 // This page may be the response to a form. Then Back would lead to the browser's question whether to send it again.
 history.replaceState(null, "", location.href);
 if (document.querySelector(".stream-lost")) {
-  document.addEventListener("visibilitychange", follow);
-  follow();
+  document.addEventListener("visibilitychange", () => follow());
+  follow(document.querySelector("[data-shown-event]")?.dataset.shownEvent);
 }

@@ -10,6 +10,7 @@ others.
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import Any, Final, Literal, TypeVar
@@ -186,23 +187,25 @@ class Service:
 
     async def download(self, path: str, **parameters: str) -> AsyncIterator[bytes]:
         """Return a file in parts, as they arrive. A refusal is raised here, before the file has begun."""
-        parts = self._stream(path, parameters)
+        parts = self._stream(path, parameters, {})
         await anext(parts)
         return parts
 
-    async def changes(self, path: str) -> AsyncGenerator[None, None]:
-        """Read a stream of server-sent events. Yield once for all events that have arrived together."""
-        async with aclosing(self._stream(path, {})) as parts:
+    async def changes(self, path: str, known_id: Callable[[], int]) -> AsyncGenerator[None, None]:
+        """Follow the server-sent events after `known_id()`, which may advance. Yield once for each group of them."""
+        async with aclosing(self._stream(path, {}, {"Last-Event-ID": str(known_id())})) as parts:
             async for arrived in parts:
+                if (ids := re.findall(rb"(?m)^id: ([0-9]+)\n", arrived)) and int(ids[-1]) <= known_id():
+                    continue
                 if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
                     yield
 
-    async def _stream(self, path: str, parameters: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, path: str, query: dict[str, str], headers: dict[str, str]) -> AsyncGenerator[bytes, None]:
         """Yield an empty part when the service has accepted the request, and then the body as it arrives."""
-        url, headers = self._backend.url + path, self._headers(path)
+        url, headers = self._backend.url + path, {**self._headers(path), **headers}
         try:
             async with self._backend.session.get(
-                url, params=parameters, headers=headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
+                url, params=query, headers=headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
             ) as response:
                 await self._check(response)
                 yield b""

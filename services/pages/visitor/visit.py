@@ -55,6 +55,7 @@ _CHOICES: Final = (
     "quoted_shipping",
 )  # their values mean nothing to people
 _NOT_CARRIED_OUT: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
+SHOWN_EVENT: Final = "shown_event"  # a parameter of a stream, which the links in its pages must not inherit
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "district", "city", "region", "country", "phone")
 
 
@@ -140,6 +141,8 @@ class Visit:
         self._renewals = backends.renewals
         self._settings = backends.settings
         self.is_stream = False
+        self.shown_event = 0
+        """The id of the newest event that a live page reflects, or 0 if it is unknown."""
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = from_pages(address, request.app[GATE].backlog_s)
@@ -307,7 +310,7 @@ class Visit:
 
     def link(self, **changes: str | None) -> str:
         """Return the address of this page with other parameters. A parameter that is empty or None is left out."""
-        query = {name: value for name, value in {**self.request.query, **changes}.items() if value}
+        query = {name: value for name, value in {**self.request.query, SHOWN_EVENT: None, **changes}.items() if value}
         return own_address(str(self.request.rel_url.with_query(query)))
 
     # --- the form -----------------------------------------------------------------------------------------------------

@@ -201,13 +201,30 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         assert (await visitor.request("POST", admin.url, data=fields | {"quantity": "1" * size})).status == 413
 
 
-async def test_the_stream_of_an_order_sends_its_page_again(pages: Pages) -> None:
-    customer = await (await pages.customer()).buy({"cup": 1})
-    await customer.waits_for("Paid €12.50", "#sums")
-    async with customer.session.get(customer.url, headers={"Accept": "text/event-stream"}) as stream:
-        assert b"Waiting for the carrier" not in await stream.content.readuntil(b"\n\n")
-        parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "1"}
+@pytest.mark.parametrize("start", ["unchanged", "changed", "reconnected"])
+async def test_the_stream_of_an_order_sends_its_page_once_for_each_change(pages: Pages, start: str) -> None:
+    async def ship(tracking: str) -> None:
+        parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": tracking}
         await pages.paid.did(pages.paid.staff, f"/v1{customer.url.path}/shipments", parcel)
-        async with asyncio.timeout(PATIENCE_S):
-            while b"Waiting for the carrier" not in await stream.content.readuntil(b"\n\n"):
-                assert not stream.content.at_eof()
+
+    async def next_page() -> bytes:
+        while (frame := await stream.content.readuntil(b"\n\n")) == b":\n\n":
+            pass
+        assert b"shown_event=" not in frame
+        return frame
+
+    customer = await (await pages.customer()).buy({"cup": 3})
+    await customer.waits_for("Paid €37.50", "#sums")
+    shown = str(customer.page.select("[data-shown-event]")[0]["data-shown-event"])
+    url = customer.url.with_query(shown_event="" if start == "reconnected" else shown)
+    headers = {"Accept": "text/event-stream"}
+    if start != "unchanged":
+        await ship("parcel-0")
+    async with asyncio.timeout(PATIENCE_S), customer.session.get(url, headers=headers) as stream:
+        if start != "unchanged":
+            assert b"parcel-0" in await next_page()
+        async with (await pages.customer()).session.get(url, headers=headers) as foreign:
+            assert b"data: " not in await foreign.read()
+        for tracking in ("parcel-1", "parcel-2"):
+            await ship(tracking)
+            assert tracking.encode() in await next_page()
