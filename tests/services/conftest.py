@@ -24,6 +24,12 @@ def attacked(request: pytest.FixtureRequest) -> Cluster | None:
     return request.getfixturevalue("tls_cluster") if effort_of(request.config).nodes else None
 
 
+@pytest.fixture(autouse=True)
+def _prompt_invoices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike customers, many tests wait until no job is left."""
+    monkeypatch.setattr("services.orders.records.invoices._SHARED_MS", 250)
+
+
 @pytest.fixture
 def cheap_hashes() -> Iterator[None]:
     """Passwords get the cheapest argon2id, which saves 25 ms each. A file about the hashes replaces this fixture."""

@@ -19,7 +19,7 @@ from services.contracts.orders import OrderBody
 from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import xml_of
 from services.orders.invoices.export import export
-from services.orders.invoices.issuing import issue_some, summaries_of
+from services.orders.invoices.issuing import issue_all, summaries_of
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import readable
 from services.orders.records.invoices import (
@@ -144,7 +144,7 @@ class InvoiceApi:
             async with self._issuing:
                 found = (await summaries_of(self._store, [id]))[id]
                 if len(found) < order.documents:
-                    await issue_some(self._store)
+                    await issue_all(self._store)
                     found = (await summaries_of(self._store, [id]))[id]
         return json_response(encode([one for one in found if one.kind.is_for_customer or call.caller.is_staff]))
 

@@ -32,7 +32,9 @@ from services.shared.work import jobs
 
 BATCH: Final = 16  # emails. They share one job and one read. A larger batch saves little, and a crash repeats it
 SUM_UP_EVERY_S: Final = 2.0  # alerts have no event, so they are polled
-_GATHER_S: Final = 0.1  # between two steps, so that a busy shop has full batches
+# The pause after a step, for each email that it found. Above ten emails a second it grows, so that batches fill up.
+_GATHER_S: Final = 0.1
+_GATHER_MAX_S: Final = 1.0
 # Of the log: a few milliseconds of CPU time. A read has at most 1 MiB, so its emails fit into one transaction.
 _RECORDS_AT_ONCE: Final = 1000
 
@@ -46,6 +48,7 @@ class NewsFollower:
         self._store = store
         self._has_mailer = has_mailer
         self._summed_up_s = float("-inf")
+        self._pause_s = _GATHER_S
 
     async def keep_following(self) -> None:
         """Follow the log until the task is cancelled."""
@@ -55,7 +58,7 @@ class NewsFollower:
                 if not page.records:
                     await self._wait_for_event(page.revision)
                 elif not page.more:
-                    await asyncio.sleep(_GATHER_S)
+                    await asyncio.sleep(self._pause_s)
             except kvstore.KvError as error:
                 log.warning("new emails wait for the store", code=error.code)
                 await asyncio.sleep(SUM_UP_EVERY_S)
@@ -93,6 +96,7 @@ class NewsFollower:
             emails += news.emails
             if owner is not None and record.mod_revision >= owner.create_revision:  # since the owner gave an address
                 collect(unsent, kinds, news.of_shop)
+        self._pause_s = min(_GATHER_S * max(1, len(emails)), _GATHER_MAX_S)
         name = unsent.after.rpartition("/")[2]
         writes: list[kvstore.Operation] = [
             jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{name}-{at}", emails=emails[at : at + BATCH])

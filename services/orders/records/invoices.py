@@ -47,7 +47,8 @@ ISSUE_JOB: Final = "issue-documents"
 REISSUES_MAX: Final = 5
 OUTSIDE: Final = "outside"  # in the place of a provider
 # All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
-_SHARED_MS: Final = 250
+# Nobody waits for the job, because reading or exporting documents issues them immediately.
+_SHARED_MS: Final = 1000
 
 
 class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):

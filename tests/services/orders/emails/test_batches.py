@@ -76,6 +76,14 @@ async def sending(store: kvstore.Client, mailer: Outbox) -> AsyncIterator[None]:
         await asyncio.wait((working,))
 
 
+async def test_only_a_busy_shop_gathers_emails_for_a_second(store: kvstore.Client) -> None:
+    follower = NewsFollower(store, has_mailer=True)
+    for count, pause_s in ((1, 0.1), (30, 1.0), (1, 0.1)):
+        await happen(store, 1, range(count))
+        await follower.catch_up()
+        assert follower._pause_s == pause_s
+
+
 async def test_a_card_that_pays_at_once_gives_one_email_and_no_job_of_its_own(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
