@@ -66,14 +66,17 @@ class EventFeed:
         prefix = events_of(order.id)
         events = first_events(order)[after:]
         while True:
-            found = await self._store.range(event_key(order.id, after + 1), kvstore.prefix_end(prefix), limit=_PAGE)
+            start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
+            found = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE, level="local")
             events += [decode_event(record.value) for record in found.records]
             yield await open_texts(self._store, b"".join(map(_frame, events)))
             if not found.more:  # the length of a page does not tell: large events make it shorter
                 break
             after, events = events[-1].seq, []
-        async with self._store.watch(prefix=prefix, from_revision=found.revision + 1, deletes=False) as changes:
-            async for change in changes:
+        async with self._store.watch(
+            prefix=prefix, from_revision=found.revision + 1, future=True, deletes=False
+        ) as new:
+            async for change in new:
                 assert change.record is not None  # deletes are not watched
                 yield await open_texts(self._store, _frame(decode_event(change.record.value)))
 

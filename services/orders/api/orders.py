@@ -283,11 +283,12 @@ class OrderEndpoints:
         """
         found = await self._orders.read_for(call.caller, id)
         order = found.order
+        # The order was read with a quorum, and a later `local` read never returns an older state.
         overview, events, summaries, records = await asyncio.gather(
             self._overview(call, found),
             self._events(call, order, query),
-            summaries_of(self._store, [id] if order.documents else []),
-            self._store.get_many(item_key(line.sku) for line in order.lines),
+            summaries_of(self._store, [id] if order.documents else [], "local"),
+            self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
         items = await readable(self._store, records, decode_item)
         has_contact = found.address and order.user_id == call.caller.user_id  # a read by staff must be audited
@@ -611,10 +612,12 @@ class OrderEndpoints:
 
     async def _page_of_events(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
         first = [kvstore.Record(event_key(order.id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
-        return await page_of(self._store, events_of(order.id), query, reverse=True, lowest=first)
+        return await page_of(self._store, events_of(order.id), query, reverse=True, lowest=first, level="local")
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
-        record = await self._store.get(order_key(order_id))
+        # `verify_guest` has read the order with a quorum during this request.
+        level: kvstore.Level = "local" if is_guest(call.caller.user_id) else "linearizable"
+        record = await self._store.get(order_key(order_id), level=level)
         order = decode_order(record.value) if record is not None else None
         # The response must not tell whether another user has an order with this id.
         if record is None or order is None or not may_see(call.caller, order.user_id):

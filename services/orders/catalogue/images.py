@@ -16,6 +16,7 @@ from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import image_file_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import StaffRequest
+from services.shared.store.records import StaleReads
 
 
 class Images:
@@ -23,6 +24,7 @@ class Images:
 
     def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
         self._store = store
+        self._reads = StaleReads(store)
         self._catalogue = catalogue
         self._resizing = asyncio.Lock()  # one image at a time: it may need a core, and some hundred MB
 
@@ -64,5 +66,6 @@ class Images:
 
     async def file(self, image_hash: str, size: Size) -> bytes | None:
         """Return the WebP file of an image, or None if no product has this image."""
-        record = await self._store.get(image_file_key(image_hash, size))
+        key = image_file_key(image_hash, size)  # a replica may still lack an image that was just uploaded
+        record = (await self._reads.get_many([key], may_be_stale=True))[0] or await self._store.get(key)
         return None if record is None else record.value

@@ -1,7 +1,8 @@
 """The responses about carts: the lines with the prices and stock of this moment, and what keeps them from being
 ordered.
 
-They guarantee nothing: the transaction that places the order checks prices and stock again.
+They guarantee nothing: the transaction that places the order checks prices and stock again. They therefore come from
+a replica, and may be a second old. Missing goods are confirmed with a quorum: the customer may just have released them.
 """
 
 from __future__ import annotations
@@ -50,6 +51,9 @@ class _Offer(NamedTuple):
     product: Item
     available: int | None
 
+    def covers(self, quantity: int) -> bool:
+        return self.product.is_active and (self.available is None or quantity <= self.available)
+
 
 def cart_item(cart: Cart) -> CartItemBody:
     """Return the cart as a list shows it."""
@@ -76,17 +80,19 @@ class Quotes:
         currency = next((offer.product.currency for offer in offers.values()), "")
         return await self._quote(wanted, offers, currency, choices, shopper)
 
-    async def _offers(self, lines: Sequence[CartLine]) -> dict[str, _Offer]:
+    async def _offers(self, lines: Sequence[CartLine], *, may_be_stale: bool = True) -> dict[str, _Offer]:
         """Return those products of the lines that exist, by SKU and in their order. This also refreshes the tables."""
         if not lines:
             return {}
         keys = [key_of(line.sku) for line in lines for key_of in (item_key, on_hand_key)]
-        _, found = await self._pricing.tables_with(keys)
+        _, found = await self._pricing.tables_with(keys, may_be_stale=may_be_stale)
         offers = {}
         for record, number in zip(found[::2], found[1::2], strict=True):
             if record is not None:
                 item = decode_item(record.value)
                 offers[item.sku] = _Offer(item, available_in(number) if item.is_counted else None)
+        if may_be_stale and not all(line.sku in offers and offers[line.sku].covers(line.quantity) for line in lines):
+            return await self._offers(lines, may_be_stale=False)
         return offers
 
     async def _quote(

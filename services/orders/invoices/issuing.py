@@ -168,13 +168,18 @@ async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -
     await orders.finish(run, order_id, lambda draft: draft.mark_attended(DOCUMENT_FAILED))
 
 
-async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[int, list[Summary]]:
+async def summaries_of(
+    store: kvstore.Client, order_ids: Sequence[int], level: kvstore.Level = "linearizable"
+) -> dict[int, list[Summary]]:
     """Return the documents of each order, the oldest first. A damaged one is left out."""
-    prefixes = map(documents_of, order_ids)
-    found = await read_ranges(store, [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in prefixes])
+    ranges = [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in map(documents_of, order_ids)]
+    if level == "local":  # a transaction always needs a quorum
+        found = [(await store.range(one.start, one.end, keys_only=True, level=level)).records for one in ranges]
+    else:
+        found = await read_ranges(store, ranges)
     keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in found for record in records]
     summaries: dict[int, list[Summary]] = {order_id: [] for order_id in order_ids}
-    for summary in await readable(store, await store.get_many(keys), decode_summary):
+    for summary in await readable(store, await store.get_many(keys, level=level), decode_summary):
         summaries[summary.order_id].append(Summary(*astuple(summary)))
     return summaries
 

@@ -30,7 +30,7 @@ from services.shared.http.client_addresses import counted_address
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import revision_of
+from services.shared.store.records import StaleReads, revision_of
 
 Code = Annotated[
     str,
@@ -70,6 +70,7 @@ class Pricing:
 
     def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._store = store
+        self._reads = StaleReads(store)
         self._plain = Terms(Tables(PriceTables(), 0))
         self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_MAX)
         self._of_customer = Limit("coupons", GUESSES_OF_CUSTOMER, _HOUR_S, clock_s)
@@ -100,10 +101,12 @@ class Pricing:
         self._offers[code] = Terms(tables, code, offer)
         return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
 
-    async def tables_with(self, others: Sequence[bytes]) -> tuple[Tables, list[kvstore.Record | None]]:
-        """Return the tables as they are now, and the records of other keys from the same read."""
+    async def tables_with(
+        self, others: Sequence[bytes], *, may_be_stale: bool = False
+    ) -> tuple[Tables, list[kvstore.Record | None]]:
+        """Return the tables, and the records of other keys from the same read. See `StaleReads` for `may_be_stale`."""
         keys = [VERSION_KEY, *others]
-        version, *found = await self._store.get_many(keys)
+        version, *found = await self._reads.get_many(keys, may_be_stale=may_be_stale)
         if revision_of(version) != self._plain.tables.version:
             stored, invoicing, version, *found = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
             if revision_of(version) != self._plain.tables.version:  # many requests may have read it at once

@@ -62,6 +62,7 @@ async def page_of(
     *,
     reverse: bool = False,
     lowest: Sequence[kvstore.Record] = (),
+    level: kvstore.Level = "linearizable",
 ) -> Page[kvstore.Record]:
     """Return a page of the records under `prefix`, in the order of their keys or in the reverse order. Raises `Problem`
     `invalid_parameter`.
@@ -73,7 +74,7 @@ async def page_of(
         start += after_cursor(query.starting_after)
     elif query.starting_after is not None:
         end = prefix + after_cursor(query.starting_after)[:-1]
-    found = await store.range(start, end, limit=query.limit + 1, reverse=reverse)
+    found = await store.range(start, end, limit=query.limit + 1, reverse=reverse, level=level)
     records = list(found.records)
     if not found.more:
         records += [one for one in reversed(lowest) if one.key < (records[-1].key if records else end)]

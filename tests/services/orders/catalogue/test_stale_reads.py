@@ -1,4 +1,4 @@
-"""Anonymous reads of the catalogue need a quorum only once a second. All other reads always need one."""
+"""Anonymous reads of the catalogue, and quotes, need a quorum only once a second."""
 
 from __future__ import annotations
 
@@ -27,6 +27,10 @@ async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second
         async def statuses(headers: dict[str, str] | None = None) -> set[int]:
             return {(await get(path, headers=headers)).status for path in paths}
 
+        async def quote_status(quantity: int) -> int:
+            return (await shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": quantity}]})).status
+
+        assert await quote_status(1) == 200
         assert await statuses() == await statuses(staff.headers) == await statuses(customer.headers) == {200}
         read = shop.orders_store._read
 
@@ -39,10 +43,11 @@ async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second
             partition.setattr(shop.orders_store, "_read", without_quorum)
             assert await statuses() == {200}
             assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
-            assert (await shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}]})).status == 503
+            assert await quote_status(5) == 200
+            assert await quote_status(6) == 503, "a replica alone must not report a shortage"
             assert (await get("/v1/products/cup/stock")).status == 503
             clock.monotonic = lambda: 100.0 + records.STALE_MAX_S
-            assert await statuses() == {503}
+            assert await statuses() == {await quote_status(1)} == {503}
         assert await statuses() == {200}
 
 
