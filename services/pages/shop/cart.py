@@ -70,7 +70,7 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 
 async def read_countries(visit: Visit) -> CountriesBody:
-    return await visit.setting("/v1/countries", CountriesBody)
+    return await visit.setting("/v1/countries", CountriesBody, is_always_cached=not visit.is_staff)
 
 
 def served_with(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
@@ -127,19 +127,13 @@ async def show_cart(visit: Visit) -> View:
 
 
 async def add(visit: Visit) -> str:
-    """Add units of the variant that the page showed to the cart."""
+    """Add units of the variant that the page showed to the cart. A guest's cart is only checked when it is shown."""
     sku, more = visit.text("sku"), visit.number("quantity")
     sku_path(sku)  # refuses a text that cannot be a SKU
     if more < 1:
         raise wrong_field("quantity", "invalid_value")
     cart = await users_cart(visit)
     held = _held(cart) if visit.user is not None else visit.memory.guest_cart
-    if visit.user is None:  # the order service checks the cart of a user when it changes it
-        lines = _as_lines(held | {sku: 1})[-LINES_MAX:]  # `_set_lines` refuses a longer cart
-        quote = (await visit.orders.send("POST", "/v1/quote", {"lines": lines})).decoded(QuoteBody)
-        problem = next(line.problem for line in quote.lines if line.sku == sku)
-        if problem in (LineProblem.PRODUCT_UNAVAILABLE, LineProblem.MIXED_CURRENCIES):
-            raise Refusal(str(problem))
     await _set_lines(visit, cart, {sku: held.get(sku, 0) + more})
     visit.say(N_("Added to your cart."))
     return "/cart" if visit.has_cookie else "/cart?first=1"

@@ -18,11 +18,12 @@ from aiohttp import web
 from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.carts import CartBody, QuoteBody
 from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody
+from services.contracts.states import OrderState
 from services.contracts.users import AccountBody, AddressBody
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
 from services.pages.shop.cart import read_cart, read_countries, served_with, show_cart, take_coupon
-from services.pages.shop.paying import after_paying, chosen_payment, unpaid_order, ways_to_pay
+from services.pages.shop.paying import after_paying, chosen_payment, order_and_wait, unpaid_order, ways_to_pay
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import BILLING, N_
@@ -150,12 +151,12 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         body["payment"] = chosen_payment(visit, "{order_id}")
     if visit.text("cart_id"):
         cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
-        reply = await visit.command("/v1/orders", body | cart)
+        reply = await order_and_wait(visit, "/v1/orders", body | cart)
         order = reply.decoded(OrderBody)
         with suppress(Refusal):  # the order matters more. At worst, a cancellation puts its goods into the cart again
             await visit.command("/v1/carts")
     else:
-        reply = await visit.command("/v1/guest-orders", body | {"lines": visit.quantities()})
+        reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()})
         placed = reply.decoded(GuestOrderBody)
         order = placed.order
         visit.keep_order_token(order.id, placed.token)
@@ -170,9 +171,9 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
             saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
         if saved is None:
             visit.say(N_("Your order is placed, but the address could not be saved in your account."))
-    if order.total and "payment" in body:
-        return await after_paying(visit, order.id, 1, is_unreserved=order.is_unreserved)
-    if order.total:
+    if order.total and order.state is not OrderState.CONFIRMED:
+        if "payment" in body:
+            return await after_paying(visit, order.id, 1, wait_s=0, is_unreserved=order.is_unreserved)
         visit.say(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
 

@@ -7,6 +7,7 @@ order's page says what it waits for.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -20,12 +21,13 @@ from services.contracts.states import OrderState, PaymentState
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import redirect
-from services.pages.visitor.backend import Refusal
+from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, PAYMENT_FLOWS
 from services.shared.http.in_flight import release_slot
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually responds within two seconds
+_PLACED_WITHIN_S: Final = 0.25  # a call that takes longer is assumed to be waiting for the provider
 
 
 class Way(NamedTuple):
@@ -44,8 +46,8 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: boo
     if not amount:
         return []
     text, ways, too_small = visit.reader.text, list[Way](), list[Way]()
-    methods = await visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=amount, currency=currency)
-    for one in methods:
+    path = f"/v1/payment-methods?amount={amount}&currency={currency}"
+    for one in await visit.setting(path, list[PaymentMethodBody], is_always_cached=True):
         title, cards = visit.reader.translated(one.title), visit.site.test_cards.get(one.provider)
         # Any other provider of the flow `token` needs its own form, which turns a card into a token.
         if cards:
@@ -98,13 +100,22 @@ async def unpaid_order(visit: Visit) -> OrderBody | None:
 async def pay(visit: Visit) -> str:
     reply = await visit.command(order_path(visit, "/payments"), chosen_payment(visit, visit.part("id")))
     payment = reply.decoded(PaymentBody)
-    return await after_paying(visit, payment.order_id, payment.attempt)
+    return await after_paying(visit, payment.order_id, payment.attempt, wait_s=_RESULT_WITHIN_S)
 
 
-async def after_paying(visit: Visit, order_id: int, attempt: int, *, is_unreserved: bool = False) -> str:
+async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Reply:
+    """Place an order, and wait a few seconds for the result of its payment in the same call. Raises `Refusal`."""
+    release = asyncio.get_running_loop().call_later(_PLACED_WITHIN_S, release_slot, visit.request)
+    try:
+        return await visit.command(f"{path}?wait={_RESULT_WITHIN_S}", body)
+    finally:
+        release.cancel()
+
+
+async def after_paying(visit: Visit, order_id: int, attempt: int, *, wait_s: int, is_unreserved: bool = False) -> str:
     """Return the address of the next page of a customer who has begun a payment. If the order `is_unreserved`, that is
     the order's page, which says so before the customer pays."""
-    payment = await _result(visit, order_id, attempt)
+    payment = await _result(visit, order_id, attempt, wait_s)
     if payment is not None and payment.state is PaymentState.FAILED:
         visit.memory.notice = ""  # the order's page says what has happened
     return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) and not is_unreserved else ''}"
@@ -118,10 +129,12 @@ def _bank_address(payment: PaymentBody | None) -> str:
     return address if re.fullmatch(r"https?://[!-~]+", address) else ""
 
 
-async def _result(visit: Visit, order_id: int, attempt: int, *, was_at_bank: bool = False) -> PaymentBody | None:
-    """Return a payment when it has a result, or after a few seconds. For a customer who comes from the
+async def _result(
+    visit: Visit, order_id: int, attempt: int, wait_s: int, *, was_at_bank: bool = False
+) -> PaymentBody | None:
+    """Return a payment when it has a result, or after `wait_s`. For a customer who comes from the
     bank, also wait while it is `requires_action`. Return None if the service does not tell."""
-    path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": _RESULT_WITHIN_S}
+    path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
     release_slot(visit.request)  # a slow provider must not keep other customers waiting
     with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
         reply = await visit.orders.send("GET", path, parameters=wait)
@@ -157,7 +170,7 @@ async def come_from_bank(visit: Visit) -> web.Response:
         path = order_path(visit, f"/payments/{payment.attempt}/complete")
         if payment.state is PaymentState.REQUIRES_ACTION:
             await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
-        result = await _result(visit, payment.order_id, payment.attempt, was_at_bank=True)
+        result = await _result(visit, payment.order_id, payment.attempt, _RESULT_WITHIN_S, was_at_bank=True)
         if result is not None and result.state is PaymentState.CAPTURED:
             visit.say(N_("Thank you. Your order is paid."))
     return redirect(f"/orders/{visit.part('id')}")

@@ -188,7 +188,7 @@ async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached:
 
     product = {"name": "A cup", "price": 1, "currency": "EUR", "is_active": False}
     await shop.orders.put("/v1/products/cup", json=product, headers=owner.headers)
-    await guest.submit("add", status=404)
+    assert "no longer for sale" in (await guest.submit("add")).text()
     cached.now_s += SHARED_TTL_S
     assert [(await fetched(guest, address))[0] for address in ("/products/a-cup", image)] == [404, 200]
     cached.now_s += shared_pages._FILE_TTL_S

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from unittest.mock import patch
 
 import pytest
 
 from demo.seed.load import load_prices
 from services.orders.records.invoices import SUMMARIES
+from services.pages.visitor.backend import Service
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.programs import as_program
@@ -16,7 +18,7 @@ from tests.support.shop.round_trips import round_trips
 # "add" includes the cart that follows. "order" includes the worker's payment and the confirmation. It needs one round
 # trip less if the invoice is not issued yet. "product" includes the related products, which are usually cached.
 BOUNDS = {
-    "guest": {"product": 4, "add": 2, "checkout": 2, "order": 7},
+    "guest": {"product": 4, "add": 1, "checkout": 2, "order": 7},
     "customer": {"product": 4, "add": 9, "checkout": 5, "order": 7},
 }
 
@@ -52,6 +54,20 @@ async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str)
         assert "Confirmed" in visitor.text("#state")
     print(buyer, fewest)
     assert {step: trips for step, trips in fewest.items() if not 0 < trips <= BOUNDS[buyer][step]} == {}
+
+
+async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
+    monkeypatch.setattr("services.pages.shop.paying._RESULT_WITHIN_S", 14)
+    await pages.serve(has_cache=True)
+    for _ in range(2):  # the first purchase fills the caches
+        guest = await (await pages.guest()).open("/variant?sku=cup")
+        with patch.object(Service, "send", autospec=True, side_effect=Service.send) as send:
+            await (await guest.submit("add")).open("/checkout")
+            await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    assert "Confirmed" in guest.text("#state")
+    paths = [call.args[2].partition("?")[0] for call in send.call_args_list]
+    assert paths == ["/v1/quote", "/v1/quote", "/v1/guest-orders", f"/v1{guest.url.path}/page"]
 
 
 async def test_the_confirmation_links_to_an_invoice_that_is_not_issued_yet(

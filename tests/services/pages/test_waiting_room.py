@@ -216,7 +216,7 @@ async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     send, waits, has_responded = Service.send, asyncio.Event(), asyncio.Event()
 
     async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:
-        if "wait" in (options.get("parameters") or ()):
+        if "?wait=" in arguments[1]:
             waits.set()
             await has_responded.wait()
         return await send(service, *arguments, **options)
@@ -227,11 +227,10 @@ async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
         for _ in range(3):
             clicks.create_task(Visitor(ada.session, ada.url, html=ada.html).submit("order", typed))
         await until(lambda: waits.is_set() and pages.server.app[STATE].in_flight == 3)
-        free = purchases.free
+        await until(lambda: purchases.free == waiting_room.SLOTS)
         has_responded.set()
     slow.close()
     await slow.wait_closed()
-    assert free == waiting_room.SLOTS
 
 
 async def test_the_rate_limit_counts_only_uncached_work(
