@@ -216,7 +216,7 @@ class Router:
             response = _failure(visit, _refusal_of(error, visit))
         finally:
             reservation.close()
-        self._room.drop_used_ticket(request, response)
+        self._room.leave(request, response)
         remember(response)
         return response
 

@@ -42,6 +42,7 @@ _TICKET: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
 _USED_MAX: Final = 100_000  # tickets, and passes. That is more than a process admits while one is valid
 _STOCK_FRESH_S: Final = 1.0  # stock returns when a reservation expires, so "sold out" must not last
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
+_REDIRECT_S: Final = 0.1  # a typical round trip to a browser
 _FREE_RELOADS: Final = 2  # a person who has pressed reload should not think that the shop is down
 _HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations offer
 _DELAYED_BEHIND_PROXY_MAX: Final = 32  # such a proxy opens only a limited number of connections
@@ -167,9 +168,15 @@ class WaitingRoom:
             self._used_tickets[ticket.arrived_s] = True
         return ticket.arrived_s
 
-    def drop_used_ticket(self, request: web.Request, response: web.StreamResponse) -> None:
+    def leave(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Delete a used ticket. In a crowd, also keep the slot of a redirect for a moment: adding to a cart takes no
+        time, so one slot would otherwise admit the whole queue before any of its load arrives."""
         if "queue=" in request.headers.get("Cookie", "") and self._ticket(request) is None:
             response.del_cookie("queue")
+        notes = request[NOTES]
+        if response.status == 303 and notes.release_slot is not None and request.app[GATE].backlog_s:
+            asyncio.get_running_loop().call_later(_REDIRECT_S, notes.release_slot)
+            notes.release_slot = None
 
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
         """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
