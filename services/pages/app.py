@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from services.contracts.shop import FRESH_S, KnownShop
 from services.pages import invoices, withdrawals
 from services.pages.extension import OpenExtension
 from services.pages.proxy_files import copying_to
-from services.pages.rendering import check_templates
+from services.pages.rendering import check_templates, read_static
 from services.pages.routing import Router
 from services.pages.shop import (
     account,
@@ -54,12 +55,12 @@ from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
 from services.pages.waiting_room import SLOTS
-from services.shared.http.admission import GATE, Gate
+from services.shared.http.admission import GATE, Gate, Stage
 from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import renewed_secret
-from services.shared.serving.app import HEALTH, METRICS, plain_app
+from services.shared.serving.app import HEALTH, METRICS, add_admitted_routes, plain_app
 from services.shared.serving.background import beside
 from services.shared.serving.monitor import Monitor
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
@@ -162,7 +163,9 @@ def create_app(
         app.middlewares.append(copying_to(file_cache))
     backends = Backends(site, app[METRICS].registry)
     app[HEALTH].orders = Monitor(backends.orders.check_readiness)
-    app.add_routes(Router(site, backends, limit, extension.admit if extension else None).routes(pages))
+    app.add_routes([web.get("/static/{name:.+}", partial(read_static, site.overlay))])
+    routes = Router(site, backends, limit, extension.admit if extension else None).routes(pages)
+    add_admitted_routes(app, routes, lambda request: app[GATE].enter(request, Stage.FILE, time.time()))
 
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.

@@ -24,6 +24,7 @@ has sent it. There is one exception, so that a visitor who only looks needs no c
 | the shop is overloaded | the waiting page, which sends the same form again (`waiting_room.py`) |
 | a service is unavailable, or a limit is reached | a button that sends the same form again |
 | the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
+| it is large, and was not admitted to be parsed | an error page. Reloading it in the browser sends the form again |
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from msgspec import Struct
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.live import Streams
-from services.pages.rendering import View, read_static, read_style
+from services.pages.rendering import View, read_style
 from services.pages.shared_pages import SharedPages, Show
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, sent_cookies
@@ -58,7 +59,7 @@ from services.pages.waiting_room import WAITED, MustWait, WaitingRoom
 from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
-from services.shared.http.in_flight import read_body
+from services.shared.http.in_flight import read_body, release_slot
 from services.shared.http.limits import Limit
 from services.shared.http.responses import NOTES
 from services.shared.problems import Problem
@@ -69,6 +70,7 @@ SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
 # The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
 _USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
+_SMALL_FORM_BYTES: Final = 8192  # parsing this much costs no more than the waiting page
 _PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 images
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
@@ -142,12 +144,11 @@ class Router:
         self._streams = Streams()
         self._sent = SentForms()
         self._shared = SharedPages(site, backends, self._room)
-        self._uploads = {True: 0, False: 0}  # by whether staff send them, so that strangers cannot take their places
+        self._uploads = {True: 0, False: 0}  # by whether staff send them, so that former staff cannot block them
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
-        """Return the routes of these pages, of the stylesheet and static files, and of all other addresses."""
+        """Return the routes of these pages, of the stylesheet, and of all other addresses."""
         routes = [web.get("/style-{hash}.css", partial(read_style, self._site.overlay, self._backends.known_shop))]
-        routes.append(web.get("/static/{name:.+}", partial(read_static, self._site.overlay)))
         for page in (*pages, Page("/{other:.*}", _no_such_page)):
             routes.append(web.route("*", page.path, partial(self._serve, page)))
         return routes
@@ -157,7 +158,7 @@ class Router:
         if not (page.is_file or (_is_shared(page, request) and not sent_cookies(request))):
             return await self._serve_visitor(page, request)
         try:
-            self._check_request(request, _READS)
+            await self._receive(page, request, None)
             if page.is_file:
                 return await self._shared.file(page.show, page.shared or (), request)
             return await self._shared.anonymous(page.show, page.shared or (), request)
@@ -183,9 +184,7 @@ class Router:
         response: web.StreamResponse
         reservation = ExitStack()
         try:
-            self._check_request(request, (*_READS, "POST"))
-            if request.method == "POST":  # first, so that a slow sender holds no slot, and a forged form is not resent
-                await self._read_form(page, visit)
+            await self._receive(page, request, visit)
             stage = _stage_of(page, visit, self._room)
             if stage is Stage.NEW_CART:
                 await self._room.enter_new_cart(visit)
@@ -220,13 +219,31 @@ class Router:
         remember(response)
         return response
 
-    def _check_request(self, request: web.Request, methods: tuple[str, ...]) -> None:
-        if request.method not in methods:
-            raise Refusal("method_not_allowed", 405)
-        if request.method == "POST":
-            reject_conditions(request)
-        if self._check is not None:
-            self._check(request)
+    async def _receive(self, page: Page, request: web.Request, visit: Visit | None) -> None:
+        """Check a request, and read its form into `visit`. This precedes admission, so that a slow sender holds no slot
+        and a forged form is not resubmitted. A rejected request is admitted here, before its error page is rendered."""
+        try:
+            if request.method not in _READS and (request.method != "POST" or visit is None):
+                raise Refusal("method_not_allowed", 405)
+            if self._check is not None:
+                self._check(request)
+            if request.method == "POST" and visit is not None:
+                reject_conditions(request)
+                await self._read_form(page, visit)
+        except MustWait as wait:  # the waiting page would lose the unparsed form, whereas reloading this one resends it
+            raise Refusal("rate_limited" if wait.status == 429 else "overloaded", wait.status) from None
+        except Exception:
+            if visit is not None and not visit.is_staff:
+                visit.form = {}  # a partly read upload has not passed the check against cross-site requests
+            if visit is None or not visit.is_staff:
+                await self._take_turn(request)
+            raise
+
+    async def _take_turn(self, request: web.Request) -> None:
+        """Admit work that only uses the CPU, with the lowest priority. Raises `MustWait`."""
+        await self._room.enter(request, Stage.SEARCH, request[NOTES].caller_id)
+        await asyncio.sleep(0)  # otherwise no other request would ever find the slot taken
+        release_slot(request)
 
     async def _respond_in_turn(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
         if stage is not None:  # the copy of a form has given up its slot to wait for the original, which has failed
@@ -259,12 +276,17 @@ class Router:
             raise Refusal("foreign_form", 403)
         try:
             if page.who is Who.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
+                if not visit.memory.was_staff:
+                    _check_who(page, visit)
                 # If the session has expired, the files are dropped, and the other fields are held.
                 await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
                 if visit.user is not None:
                     request = request.clone(client_max_size=_USERS_FORM_BYTES_MAX)
-                text = (await read_body(request)).decode(errors="replace")
+                body = await read_body(request)
+                for _ in range(0 if visit.is_staff else len(body) // _SMALL_FORM_BYTES):
+                    await self._take_turn(request)
+                text = body.decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
             raise Refusal("malformed_request", 400) from None

@@ -18,7 +18,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.localization import negotiate
 from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
-from services.pages.waiting_room import WaitingRoom
+from services.pages.waiting_room import MustWait, WaitingRoom
 from services.shared.http.admission import Stage
 from services.shared.http.in_flight import release_slot
 from services.shared.http.responses import NOTES
@@ -32,6 +32,7 @@ _PAGE_REGION_BYTES: Final = 32 * 2**20
 _FILE_REGION_BYTES: Final = 128 * 2**20  # the small and the large image of about 1,000 products with photos
 # A deleted image must be gone within five minutes, and a proxy's copy may last `proxy_files.PERIOD_S` longer than this.
 _FILE_TTL_S: Final = 180
+_STALE_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
 # A browser asks each time, because the next page may have a cart.
 _FOR_A_CDN: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
@@ -52,7 +53,7 @@ class SharedPages:
         self._room = room
         self._site = site
         self._backends = backends
-        self._pages: Cache[SharedHtml] = backends.new_cache("pages", backends.page_ttl_s, _PAGE_REGION_BYTES)
+        self._pages: Cache[SharedHtml] = backends.new_cache("pages", backends.page_ttl_s, _PAGE_REGION_BYTES, _STALE_S)
         self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
 
     async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
@@ -118,13 +119,12 @@ class SharedPages:
         request: web.Request,
         stage: Stage,
     ) -> T:
-        async def make_in_turn() -> Entry[T]:
-            await self._room.enter(request, stage, request[NOTES].caller_id)  # if another request has failed to make it
-            return await make()
-
-        if not cache.has(key):  # a request must not make others wait for it until it is admitted itself
-            await self._room.enter(request, stage, request[NOTES].caller_id)
-        return await cache.get(key, make_in_turn)
+        try:
+            return await cache.get(key, make, lambda: self._room.enter(request, stage, request[NOTES].caller_id))
+        except (MustWait, Refusal):
+            if (stale := cache.find(key)) is None:
+                raise
+            return stale.value
 
 
 def _query(request: web.Request, names: Sequence[str]) -> Query:

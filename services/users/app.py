@@ -17,6 +17,7 @@ from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.customer_keys import keys_checked
 from services.shared.events.api import add_event_endpoints
+from services.shared.http.admission import GATE, Gate
 from services.shared.http.cors import allow_origins
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
@@ -28,6 +29,7 @@ from services.shared.telemetry.logs import AccessLog
 from services.shared.work.api import WorkEndpoints
 from services.users.api.accounts import AccountApi, MyAccountApi
 from services.users.api.admin import AdminApi
+from services.users.api.admission import SLOTS, UserAdmission
 from services.users.api.credit import CreditApi
 from services.users.api.sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.authentication.passwords import Passwords
@@ -51,6 +53,7 @@ def create_app(
         Idempotency(store, Service.USERS),
         limit,
         settings.allowance,
+        admission=UserAdmission(),
     )
     api.add(AccountApi(service), tag="Accounts")
     api.add(MyAccountApi(service), tag="Your account")
@@ -63,6 +66,7 @@ def create_app(
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = new_app(store, api, access_log)
+    app[GATE] = Gate(SLOTS, app[METRICS].registry)
     allow_origins(app, settings.cors_origins)
     app[METRICS].registry.register(credit.stopped)
 

@@ -2,6 +2,7 @@
 
 - **Entries only expire.** Nothing invalidates them, so a second process, an import and a restore need no message.
 - **Concurrent misses of one key make its value once.** An error is never cached.
+- **An expired value is served for up to `stale_s`** while one request makes it again.
 - **A stranger can invent any number of keys**, such as searches. These have a region of their own, so they evict only
   each other. Each region has a limit in bytes, and evicts its least recently used entries.
 """
@@ -11,15 +12,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from cachetools import TTLCache
 from prometheus_client import Counter
 
-from services.pages.visitor.backend import Backend, Refusal
+from services.pages.visitor.backend import Refusal
 
 T = TypeVar("T")
+Admit = Callable[[], Awaitable[None]]
 
 _OVERHEAD_BYTES: Final = 1000  # of the Python objects around a value
 _ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region is not cached: it would evict too many
@@ -38,38 +41,43 @@ class Entry(NamedTuple, Generic[T]):
     value: T
     size_bytes: int
     region: Region | None
+    expires_s: float = 0.0  # set by the cache
 
 
 class Cache(Generic[T]):
-    """Keeps values for `ttl_s`, or not at all if it is 0. Each region has at most `region_bytes`. `source` is the
-    service from which the values come. `lookups` has the labels `cache` and `result`."""
+    """Keeps values for `ttl_s`, or not at all if it is 0. Each region has at most `region_bytes`.
+    `lookups` has the labels `cache` and `result`."""
 
-    def __init__(self, name: str, ttl_s: float, region_bytes: int, source: Backend, lookups: Counter) -> None:
+    def __init__(self, name: str, ttl_s: float, region_bytes: int, stale_s: float, lookups: Counter) -> None:
         self._ttl_s = ttl_s
-        self._source = source
         self._regions: dict[Region, TTLCache[Hashable, Entry[T]]] = {
-            region: TTLCache(region_bytes, ttl_s, time.monotonic, _size_of) for region in Region
+            region: TTLCache(region_bytes, ttl_s + stale_s, time.monotonic, _size_of) for region in Region
         }
         # Each belongs to a request in flight. The result is None if the waiting requests have to try for themselves.
         self._making: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
         self._hits, self._misses = lookups.labels(name, "hit"), lookups.labels(name, "miss")
 
-    def has(self, key: Hashable) -> bool:
-        """Return whether a value is cached, or is being made."""
-        return any(key in entries for entries in self._regions.values()) or key in self._making
-
-    async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
-        """Return the cached value, or the one that `make` returns. Raises `Refusal`, and whatever `make` raises."""
+    def find(self, key: Hashable) -> Entry[T] | None:
+        """Return the entry of a key, which may have expired up to `stale_s` ago, or None."""
         for entries in self._regions.values():
             try:
-                entry = entries[key]
+                return entries[key]
             except KeyError:
                 continue
+        return None
+
+    async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]], admit: Admit | None = None) -> T:
+        """Return the cached value, or the one that `make` returns. A request passes `admit` before it makes a value or
+        waits for one. Raises `Refusal`, and whatever these two raise."""
+        entry = self.find(key)
+        if entry is not None and (time.monotonic() < entry.expires_s or key in self._making):
             self._hits.inc()
             return entry.value
+        if entry is None and admit is not None:  # others must not wait for a request that is still queueing
+            await admit()
+            return await self.get(key, make)
         if key in self._making:
-            with self._source.calling(object()):  # if the service hangs, only some requests may wait for it
-                made = await asyncio.shield(self._making[key])
+            made = await asyncio.shield(self._making[key])
             if isinstance(made, Refusal):
                 raise Refusal(made.code, made.status, is_transient=True)
             if made is not None:
@@ -78,23 +86,33 @@ class Cache(Generic[T]):
         self._misses.inc()
         if key in self._making or not self._ttl_s:
             return (await make()).value
-        return await self._fill(key, make)
+        return await self._fill(key, make, admit)
 
-    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
+    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]], admit: Admit | None) -> T:
         future = self._making[key] = asyncio.get_running_loop().create_future()
         made: Entry[T] | Refusal | None = None
         try:
+            if admit is not None:
+                await admit()
             made = entry = await make()
         except Refusal as refusal:
             if refusal.is_transient:  # any other may concern only this visitor, such as a rate limit
                 made = refusal
+            else:
+                self._discard(key)  # the product may be gone
             raise
         finally:
             del self._making[key]
             future.set_result(made)
         if entry.region is not None and _size_of(entry) * _ENTRIES_MIN <= self._regions[entry.region].maxsize:
-            self._regions[entry.region][key] = entry
+            self._discard(key)  # its region may have changed
+            self._regions[entry.region][key] = entry._replace(expires_s=time.monotonic() + self._ttl_s)
         return entry.value
+
+    def _discard(self, key: Hashable) -> None:
+        for entries in self._regions.values():
+            with suppress(KeyError):
+                del entries[key]
 
 
 def _size_of(entry: Entry[T]) -> int:

@@ -68,6 +68,7 @@ class Memory(Struct):
 
     - `form_token`: each form must send it back. Another site cannot know it.
     - `browser`: each form has it too, but it stays at a sign-in or sign-out. It allows only to show a form again.
+    - `was_staff`: staff have signed in with this browser. Uploads from other browsers are never parsed.
     - `guest_cart`: units by SKU, until the visitor signs in. Then the order service keeps the cart.
     - `cart_units`: the number beside the link to the cart, as it was when the cart was last read.
     - `language`: empty, unless the visitor has chosen one.
@@ -80,6 +81,7 @@ class Memory(Struct):
     form_token: str = field(default_factory=_new_form_token)
     browser: str = field(default_factory=_new_form_token)
     user: SignedIn | None = None
+    was_staff: bool = False
     guest_cart: dict[str, int] = {}
     cart_units: int = field(default=0, name="cart_pieces")  # the name in the cookies that browsers have
     language: str = ""

@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from functools import cache, lru_cache
 from typing import Final, Literal, NamedTuple
 
 import i18naddress
-from babel import Locale, UnknownLocaleError, dates, numbers, units
+from babel import Locale, UnknownLocaleError, dates, localedata, numbers, units
 
 from services.contracts.addresses import COUNTRIES, DELIVERED_BY_PHONE, PostalAddress, address_lines
 from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
@@ -25,6 +26,11 @@ from services.shared.overlay import NO_OVERLAY, Overlay
 
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
 _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
+# Babel never unloads a locale, and all of them need 180 MB. Formats are limited to these languages and the shop's own.
+_FORMAT_LANGUAGES: Final = (
+    "ar bg bn ca cs da de el en es et fa fi fr ga he hi hr hu id is it ja ko lt lv ms mt nb nl no pl pt ro ru sk sl sr "
+    "sv th tr uk vi zh"
+)
 _NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
 _ACCENTS: Final = dict.fromkeys(range(0x300, 0x370))  # the combining marks, which the order of names ignores
 _TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
@@ -209,19 +215,28 @@ def negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> t
 @lru_cache(256)  # most browsers send one of a few headers
 def _negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
     tags = [found for part in accept_language.split(",") if (found := _TAG.fullmatch(part)) and float(found[2] or 1)]
-    wanted = [locale for tag in sorted(tags, key=lambda tag: -float(tag[2] or 1)) if (locale := _locale(tag[1]))]
+    tags.sort(key=lambda tag: -float(tag[2] or 1))
+    wanted = [locale for tag in tags if (locale := _locale(tag[1].lower(), languages))]
     spoken = next((locale.language for locale in wanted if locale.language in languages), "en")
     if chosen in languages and chosen != spoken:
         return chosen, next((locale for locale in wanted if locale.language == chosen), Locale(chosen))
     return spoken, wanted[0] if wanted else Locale(spoken)
 
 
-def _locale(tag: str) -> Locale | None:
-    """Return the locale of a tag such as `en-DE`. If Babel does not know the country, return that of the language."""
-    try:
-        return Locale.parse(tag, sep="-")
-    except (ValueError, UnknownLocaleError):
-        return _locale(tag.rpartition("-")[0]) if "-" in tag else None
+def _locale(tag: str, languages: frozenset[str]) -> Locale | None:
+    """Return the locale of a tag such as `en-de`. If Babel does not know the country, return that of the language."""
+    return _locales(languages).get(tag) or (_locale(tag.rpartition("-")[0], languages) if "-" in tag else None)
+
+
+@cache
+def _locales(languages: frozenset[str]) -> dict[str, Locale]:
+    """Return the locales by tag. Babel never sees a client's tag, because it is slow to reject one and remembers it."""
+    offered, locales = languages.union(_FORMAT_LANGUAGES.split()), {}
+    for name in (name for name in localedata.locale_identifiers() if name.partition("_")[0] in offered):
+        with suppress(UnknownLocaleError):
+            for spelling in (name, re.sub("_[A-Z][a-z]{3}", "", name)):  # browsers omit the script of zh_Hans_CN
+                locales[spelling.lower().replace("_", "-")] = Locale.parse(spelling)
+    return locales
 
 
 @lru_cache(4096)  # Babel needs 0.1 ms, and a list has the same prices again and again

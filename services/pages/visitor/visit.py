@@ -106,9 +106,9 @@ class Backends:
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
         self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_BYTES)
 
-    def new_cache(self, name: str, ttl_s: float, region_bytes: int) -> Cache[Any]:
+    def new_cache(self, name: str, ttl_s: float, region_bytes: int, stale_s: float = 0) -> Cache[Any]:
         """Return a cache for values from the order service. `name` is its label in the metrics."""
-        return Cache(name, ttl_s, region_bytes, self.orders, self._lookups)
+        return Cache(name, ttl_s, region_bytes, stale_s, self._lookups)
 
 
 class Visit:
@@ -201,6 +201,7 @@ class Visit:
         """Make the following calls with the token of this user, or without a token. A token that has expired is not
         sent, so the products can be seen while it cannot be renewed."""
         self.memory.user = user
+        self.memory.was_staff |= self.is_staff
         self.request[NOTES].caller_id = user.user_id if user is not None else None
         self._to_users.pop("Authorization", None)
         self._to_orders.pop("Authorization", None)
@@ -236,8 +237,10 @@ class Visit:
         self.take_tokens(granted)
 
     def forget_user(self) -> None:
-        """Forget everything about the visitor, except for the browser and its language."""
-        self.memory = Memory(browser=self.memory.browser, language=self.memory.language)
+        """Forget everything about the visitor, except for the browser, its language, and whether staff use it."""
+        self.memory = Memory(
+            browser=self.memory.browser, language=self.memory.language, was_staff=self.memory.was_staff
+        )
         self.set_user(None)
 
     @property

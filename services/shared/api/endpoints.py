@@ -14,7 +14,7 @@ The arguments of a handler say what it needs. `body` is a `RequestBody`, `query`
 the path parameter of that name. A handler returns a response, or the `Response` of a command: a write with an
 idempotency key (`shared/store/idempotency.py`). For bodies that are not JSON, see `uploads.py`.
 
-Before the handler runs, the request passes authentication, the rate limit, validation and admission. An invalid or
+Before the handler runs, the request passes authentication, the rate limit, admission and validation. An invalid or
 unexpected body or query gets an error response that names the field. A malformed path parameter gives 404, as in
 `GET /v1/orders/abc`. It gives 400 if the request would create a resource with that name.
 """
@@ -42,6 +42,7 @@ from services.shared.auth.tokens import API_KEY_START, GUEST_TOKEN_START, Caller
 from services.shared.http.admission import Overloaded, Stage
 from services.shared.http.bodies import BodyReader, RequestBody, field_error
 from services.shared.http.client_addresses import client_address, counted_client, limited_client, origin_of
+from services.shared.http.in_flight import read_body
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.responses import NOTES, command_response
 from services.shared.problems import PROBLEMS, Problem, parameter_problem
@@ -331,6 +332,26 @@ class Api:
             routes.append(web.route(method, path, self._serving(bound), **more))
         return routes
 
+    async def admit(self, request: web.Request) -> None:
+        """Admit a request that is for no endpoint, with the lowest priority. Raises `Problem`."""
+        await self._enter(request, Stage.SEARCH, self._count(request))
+
+    def _count(self, request: web.Request) -> int | str | None:
+        """Count a request against the rate limit, and return the client that was charged, if any. Raises `Problem`."""
+        if self._limit is None or (client := limited_client(request, request[NOTES].caller_id)) is None:
+            return None
+        request[NOTES].limit_headers = self._limit.headers(self._limit.take(client))
+        return client
+
+    async def _enter(self, request: web.Request, stage: Stage, charged_client: int | str | None) -> None:
+        try:
+            if self._admission is not None:
+                await self._admission.enter(request, stage)
+        except Overloaded:
+            if self._limit is not None:
+                self._limit.give_back(charged_client)
+            raise
+
     def _serving(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         """Return the handler that aiohttp calls. Everything that does not depend on the request is prepared here."""
         declared, handler, limit, commands = bound.endpoint, bound.handler, self._limit, self._commands
@@ -359,9 +380,7 @@ class Api:
                 call._caller = await self._caller(request, declared)
             if call._caller is not None:
                 request[NOTES].caller_id = call._caller.user_id
-            client = limited_client(request, request[NOTES].caller_id) if is_limited and limit is not None else None
-            if client is not None and limit is not None:
-                request[NOTES].limit_headers = limit.headers(limit.take(client))
+            client = self._count(request) if is_limited else None
             if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
                 if not anyone or declared.checks_token:
                     needed = f"an API key with the scope {declared.scope}" if declared.scope else "a user, not a key"
@@ -374,10 +393,6 @@ class Api:
             if is_write:
                 reject_conditions(request, checks_etags=has_condition)
             arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
-            if read_query is not None:
-                arguments["query"] = read_query(request)
-            elif request.query_string:
-                raise _unknown_parameters(request)
             if call._caller is not None and call._caller.is_staff:
                 call.staff_if_any = StaffRequest(
                     self._tokens.ended.service,
@@ -390,23 +405,26 @@ class Api:
                     call._caller.api_key,
                     declared.grants_access,
                 )
+            raw = await body_reader.read(request) if body_reader is not None else b""  # a slow sender holds no slot
+            if declared.signed:
+                if limit is not None and limit.wait_s(limited_client(request)):  # its address keeps sending forgeries
+                    await read_body(request)
+                    await self._enter(request, Stage.SEARCH, None)
+            elif call.staff_if_any is None:
+                await self._enter(request, stage, client)
+            if read_query is not None:
+                arguments["query"] = read_query(request)
+            elif request.query_string:
+                raise _unknown_parameters(request)
+            body = None
             if body_reader is not None:
-                body = arguments["body"] = await body_reader.read(request)
-            else:
-                body = None
-                if uploads is not None:
-                    arguments["body"] = await uploads.read(request)
-                elif request.can_read_body and not declared.signed:
-                    raise Problem("malformed_request", "This request takes no body; send it without one")
+                body = arguments["body"] = body_reader.decode(raw)
+            elif uploads is not None:
+                arguments["body"] = await uploads.read(request)
+            elif request.can_read_body and not declared.signed:
+                raise Problem("malformed_request", "This request takes no body; send it without one")
             if needs_match:
                 require_match(request)
-            if admission is not None and call.staff_if_any is None and not declared.signed:
-                try:
-                    await admission.enter(request, stage)
-                except Overloaded:
-                    if limit is not None:
-                        limit.give_back(client)
-                    raise
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
             if declared.idempotent:

@@ -59,16 +59,16 @@ class BodyReader(Generic[B]):
         self._decoder = msgspec.json.Decoder(kind)
         self._bytes_max = kind.bytes_max
 
-    async def read(self, request: web.Request) -> B:
-        """Read the body of `request`. Raises `Problem`. If the body is too large, aiohttp raises its own 413, and the
+    async def read(self, request: web.Request) -> bytes:
+        """Return the undecoded body. Raises `Problem`. If the body is too large, aiohttp raises its own 413, and the
         middleware turns it into a problem."""
         if media_type(request) != "application/json":
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
         refuse_compressed(request)
         content = request.content
         if has_whole_body(request) and content.total_bytes <= self._bytes_max:  # it came together with the headers
-            return self.decode(content.read_nowait())
-        return self.decode(await read_body(request.clone(client_max_size=self._bytes_max)))
+            return content.read_nowait()
+        return await read_body(request.clone(client_max_size=self._bytes_max))
 
     def decode(self, raw: bytes) -> B:
         """Decode a body. Raises `Problem`: `malformed_json` if it is not JSON or has a name twice, `invalid_body` if it

@@ -10,7 +10,8 @@ Example: in `6.6.6.6, 203.0.113.9, 10.0.0.2` with the trusted proxy 10.0.0.2, th
 address may be forged.
 
 The pages are a proxy too. They append `%pages=N` to the visitor's address, to say that they have admitted this visitor,
-and that new customers wait N seconds. A header of its own would need a secret, because other proxies would pass it on.
+and that new customers wait N seconds. This mark counts only as the header's sole entry, because a proxy in between
+would have appended its client's address. A separate header would need a secret, because proxies would pass it on.
 """
 
 from __future__ import annotations
@@ -68,17 +69,15 @@ class Proxies:
         if not is_trusted:
             self._warn(f"{HEADER} of {address} is ignored; if this is your proxy, add --trusted-proxy {address}")
             return Client(address)
-        backlog_s = None
         for hop in reversed(hops[-_HOPS_MAX:]):
             parsed = _parse(hop.strip()[:_ADDRESS_CHARS_MAX])
             if parsed is None:
                 break
             address = str(parsed)
-            if marked := _FROM_PAGES.search(hop):
-                backlog_s = int(marked[1])
             if not self._trusts(address):
                 break
-        return Client(address, True, backlog_s)
+        mark = _FROM_PAGES.search(hops[0]) if len(hops) == 1 else None
+        return Client(address, True, int(mark[1]) if mark else None)
 
     def _trusts(self, address: str) -> bool:
         parsed = _parse(address)

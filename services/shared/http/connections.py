@@ -42,6 +42,7 @@ _OWN_SHARE: Final = 4
 HEADERS_S: Final = 20.0
 # Ours have 200 at most. aiohttp's router needs 20 ms of CPU time for a path with 8,000 slashes.
 PATH_CHARS_MAX: Final = 1_000
+_PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
 # The largest responses have some 800 KiB. A client that needs longer reads less than 14 KiB a second.
 UNREAD_S: Final = 60.0
 UNREAD_MAX: Final = 256  # together they hold 200 MiB at most
@@ -226,6 +227,8 @@ def why_refused(request: web.BaseRequest) -> str:
     """Return why the application must not see this request, or an empty text."""
     if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
         return f"A path has at most {PATH_CHARS_MAX} characters"
+    if request.raw_path.count("&") >= _PARAMETERS_MAX:
+        return f"A query has at most {_PARAMETERS_MAX} parameters"
     headers = request.headers
     coding = headers.get(hdrs.TRANSFER_ENCODING)
     # Otherwise, an attacker could hide a second request in the body (request smuggling).

@@ -105,8 +105,25 @@ def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None
     async def read_openapi(request: web.Request) -> web.Response:
         return json_response(openapi)
 
-    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api.title), *api.routes()])
+    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api.title)])
+    add_admitted_routes(app, api.routes(), api.admit)
     return app
+
+
+def add_admitted_routes(
+    app: web.Application, routes: list[web.RouteDef], admit_other: Callable[[web.Request], Awaitable[None]]
+) -> None:
+    """Add the routes of declared pages or endpoints, which are admitted by their stage. Every other request except a
+    probe passes `admit_other`, including one that matches no route."""
+    handlers = {route.handler for route in app.add_routes(routes)}
+
+    @web.middleware
+    async def admit(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.match_info.handler not in handlers and request.path not in tracing.PROBES:
+            await admit_other(request)
+        return await handler(request)
+
+    app.middlewares.append(admit)
 
 
 def operators_app(

@@ -69,6 +69,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/http/test_admission.py::test_a_flood_from_one_address_comes_after_everybody_else",
         "services/pages/test_waiting_room.py::test_the_rate_limit_counts_only_uncached_work",
     ),
+    "front-door-flood": ("services/pages/test_floods.py",),
+    "skipped-admission": (
+        "services/pages/test_front_door.py",
+        "services/pages/test_cache.py::test_waiting_for_a_page_takes_nothing_that_an_order_needs",
+    ),
+    "false-pages": ("services/shared/http/test_admission.py::test_the_mark_of_the_pages_does_not_pass_a_proxy",),
+    "many-locales": ("services/pages/test_reader.py::test_clients_can_load_only_some_locales",),
     "queue-jumping": (
         "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority",
         "services/pages/test_waiting_room.py::test_priority_covers_one_order_of_the_admitted_goods",

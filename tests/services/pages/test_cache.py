@@ -18,15 +18,18 @@ from demo.seed.prices import TABLES
 from services.contracts.shop import logo_hash
 from services.pages import app, rendering, shared_pages
 from services.pages.shop import redirects
-from services.pages.visitor import cache
-from services.pages.visitor.backend import Backend, Refusal, Reply, Service
+from services.pages.visitor import backend, cache
+from services.pages.visitor.backend import Refusal, Reply, Service
 from services.pages.visitor.visit import SHARED_TTL_S
 from services.shared.auth.tokens import Role
+from services.shared.http import admission
+from services.shared.http.in_flight import STATE
 from services.shared.serving.app import METRICS
 from tests.services.orders.catalogue.test_images import RED, give, plain, saved, show
 from tests.services.pages.conftest import Pages
+from tests.services.pages.test_waiting_room import overloaded
 from tests.services.pages.visitor import ADDRESS, Visitor
-from tests.support.patience import until
+from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.shop import PASSWORD
 
 
@@ -195,17 +198,14 @@ async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached:
     assert (await fetched(guest, image))[0] == 404
 
 
-async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
-    pages: Pages, cached: Cached, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guest, waiting, calling = await pages.guest(), list[object](), Backend.calling
-    monkeypatch.setattr(Backend, "calling", lambda self, visit: waiting.append(visit) or calling(self, visit))
+async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(pages: Pages, cached: Cached) -> None:
+    guest, state = await pages.guest(), pages.server.app[STATE]
 
     async def statuses(address: str, *refusals: Refusal) -> list[int]:
         cached.goes_on.clear()
-        cached.calls[:], cached.refusals[:], waiting[:] = [], refusals, []
+        cached.calls[:], cached.refusals[:] = [], refusals
         requests = asyncio.gather(*(fetched(guest, address) for _ in range(4)))
-        await until(lambda: len(waiting) == 3)
+        await until(lambda: state.in_flight == 4)
         cached.goes_on.set()
         responses = await requests
         assert all(("public" in headers["Cache-Control"]) == (status == 200) for status, _, headers in responses)
@@ -227,6 +227,48 @@ async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(
     assert (len(cached.calls), list(guest.session.cookie_jar)) == (2, [])
     image = f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"
     assert ([(await fetched(guest, image))[0] for _ in range(2)], len(cached.calls)) == ([200, 200], 3)
+
+
+async def test_waiting_for_a_page_takes_nothing_that_an_order_needs(
+    pages: Pages, cached: Cached, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backend, "_VISITS_MAX", 2)
+    monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
+    ada, crowd = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.guest()
+    working, slow = cached.goes_on, asyncio.Event()
+    cached.goes_on = slow
+    requests = asyncio.gather(*(fetched(crowd, "/terms") for _ in range(12)))
+    try:
+        await until(lambda: len(pages.server.app[admission.GATE]._pools[admission.Stage.PAGE].waiters) == 4)
+        cached.goes_on = working
+        await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    finally:
+        slow.set()
+    assert {status for status, _, _ in await requests} == {200}
+
+
+async def test_an_expired_page_is_served_for_a_while_until_it_is_rendered_again(
+    pages: Pages, cached: Cached, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def price() -> str:
+        return (await (await pages.guest()).open("/products/a-cup")).text(".price")
+
+    monkeypatch.setattr(admission, "WAIT_S", 0)
+    await price()
+    await pages.paid.shop.stock(pages.paid.staff, "cup", 0, price=1300)
+    cached.now_s += SHARED_TTL_S
+    with overloaded(pages):
+        assert await price() == "€12.50"
+    cached.calls.clear()
+    cached.goes_on.clear()
+    rendering_again = asyncio.create_task(price())
+    await until(lambda: bool(cached.calls))
+    assert await price() == "€12.50"
+    cached.goes_on.set()
+    assert [await rendering_again, await price()] == ["€13.00"] * 2
+    cached.now_s += SHARED_TTL_S + shared_pages._STALE_S
+    with overloaded(pages):
+        assert await price() == ""
 
 
 async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memory(

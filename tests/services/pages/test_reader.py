@@ -7,12 +7,13 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
+from babel import localedata
 
 from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.states import MACHINES
 from services.orders.staff.search import WaitsFor
 from services.pages import plots, wording
-from services.pages.visitor.localization import Reader
+from services.pages.visitor.localization import Reader, negotiate
 from services.shared.translations import parse_catalogue
 from tests.services.pages import catalogue
 
@@ -21,6 +22,14 @@ from tests.services.pages import catalogue
 def test_each_text_is_translated_in_the_catalogue_of_its_readers(path: Path) -> None:
     faults = catalogue.faults(path) + parse_catalogue(path.read_text(encoding="utf-8"))[1]
     assert not faults, "\n".join(["Run `python -m tests.services.pages.catalogue`, and translate:", *faults])
+
+
+def test_clients_can_load_only_some_locales(monkeypatch: pytest.MonkeyPatch) -> None:
+    languages, tags = frozenset({"en", "az"}), [name.replace("_", "-") for name in localedata.locale_identifiers()]
+    locales = {str(negotiate(tag, "", languages)[1]) for tag in tags}
+    assert (len(locales) < 450, {"az", "fr_CH"} <= locales) == (True, True)
+    monkeypatch.delattr(localedata, "exists")  # it remembers every name
+    assert str(negotiate("qqq-QQ, zh-tw", "", languages)[1]) == "zh_Hant_TW"
 
 
 def test_each_state_and_each_work_list_has_a_name() -> None:

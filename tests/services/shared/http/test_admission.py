@@ -167,3 +167,10 @@ async def test_the_rate_limit_counts_each_request_once_and_spares_this_machine(p
     clients = [limited_client(process.request(one)) for one in ("192.0.2.1", "127.0.0.1", from_pages("::1", 0), "")]
     assert clients == ["192.0.2.1", "127.0.0.1", None, None]
     assert limited_client(process.request(), 7) == 7
+
+
+async def test_the_mark_of_the_pages_does_not_pass_a_proxy(process: Process) -> None:
+    api, forged = OrderAdmission(), process.request(from_pages("192.0.2.9", 999) + ", 127.0.0.1")
+    await api.enter(forged, Stage.PAGE)
+    await api.enter(process.request(path="/v1/guest-orders"), Stage.ORDER)
+    assert limited_client(forged) == "192.0.2.9"

@@ -1,0 +1,138 @@
+"""Eight guests buy while one address floods the shop. The flood shares their event loop, so it slows down with them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from typing import Any
+
+import pytest
+from yarl import URL
+
+from services.pages.visitor import cookie
+from services.pages.visitor.backend import Reply, Service
+from services.shared.http.connections import raise_descriptor_limit
+from services.shared.http.limits import Limit
+from tests.services.pages.conftest import Pages
+from tests.services.pages.test_waiting_room import resubmit
+from tests.services.pages.visitor import ADDRESS
+
+ATTACKER = "203.0.113.66"
+BUYING_S = 60  # on a busy machine. An idle one needs a few seconds
+
+
+@pytest.fixture(autouse=True)
+async def production_settings(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    raise_descriptor_limit()
+    monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
+    await pages.serve(limit=Limit("pages", 1200), has_cache=True)
+
+
+def raw(target: str, *headers: str, body: bytes = b"", sender: str = ATTACKER) -> bytes:
+    lines = f"{target} HTTP/1.1", "Host: localhost", f"X-Forwarded-For: {sender}", f"Content-Length: {len(body)}"
+    return "\r\n".join([*lines, *headers, "", ""]).encode() + body
+
+
+@asynccontextmanager
+async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
+    """Repeat each request on its own connection during the block."""
+
+    async def repeat(request: bytes, connected: asyncio.Event) -> None:
+        while True:
+            reader, writer = await asyncio.open_connection(url.host, url.port)
+            connected.set()
+            with closing(writer):
+                try:
+                    while True:
+                        writer.write(request)
+                        length = re.findall(rb"Content-Length: (\d+)", await reader.readuntil(b"\r\n\r\n"))[0]
+                        await reader.readexactly(int(length))
+                except (ConnectionError, asyncio.IncompleteReadError):
+                    continue
+                finally:
+                    writer.transport.abort()
+
+    async with asyncio.timeout(BUYING_S), asyncio.TaskGroup() as group:
+        events = [asyncio.Event() for _ in requests]
+        tasks = [group.create_task(repeat(*pair)) for pair in zip(requests, events, strict=True)]
+        for event in events:
+            await event.wait()
+        yield
+        for task in tasks:
+            task.cancel()
+
+
+async def guests_buy(pages: Pages) -> None:
+    async def buy(number: int) -> None:
+        guest = await pages.guest(**{"X-Forwarded-For": f"192.0.2.{number}"})
+
+        async def step(address: str, form: dict[str, str] | None = None) -> None:
+            origin = {"Origin": str(guest.url.origin())}
+            await guest.request("POST" if form else "GET", guest.url.with_path(address), data=form, headers=origin)
+            while guest.headers and "Shop-Queue" in guest.headers:
+                await asyncio.sleep(int(guest.headers["Retry-After"]))
+                await (guest.open() if "Refresh" in guest.headers else resubmit(guest))
+            assert guest.status == 200, guest.text()
+
+        await step("/products/a-cup")
+        await step("/products/a-cup", guest.fields("add"))
+        await step("/checkout")
+        typed = {**ADDRESS, "email": f"guest-{number}@example.com", "way": "sandbox:tok_ok"}
+        await step("/checkout", guest.fields("order", typed))
+        await guest.waits_for("Paid €12.50", "#sums")
+
+    async with asyncio.TaskGroup() as group:
+        for number in range(8):
+            group.create_task(buy(number))
+
+
+async def test_anonymous_uploads(pages: Pages) -> None:
+    request = raw("POST /staff/import", "Content-Type: multipart/form-data; boundary=x", body=b"\n" * 10**6)
+    async with flood(pages.server.make_url("/"), [request] * 8):
+        await guests_buy(pages)
+
+
+async def test_large_forged_forms(pages: Pages) -> None:
+    async with flood(pages.server.make_url("/"), [raw("POST /cart", body=b"%" * 65_000)] * 100):
+        await guests_buy(pages)
+
+
+async def test_waiting_for_one_slow_page(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    await (await pages.guest()).open("/products/a-cup")
+    send, is_over = Service.send, asyncio.Event()
+
+    async def slow_search(service: Service, *arguments: Any, **options: Any) -> Reply:
+        if "slow" in (options.get("parameters") or {}).values():
+            await is_over.wait()
+        return await send(service, *arguments, **options)
+
+    monkeypatch.setattr(Service, "send", slow_search)
+    try:
+        async with flood(pages.server.make_url("/"), [raw("GET /?q=slow")] * 600):
+            await guests_buy(pages)
+    finally:
+        is_over.set()
+
+
+async def test_reloading_unpaid_orders(pages: Pages) -> None:
+    await pages.paid.shop.stock(pages.paid.staff, "vase", 1000)
+    requests = []
+    for number in range(60):
+        bot = await (await (await pages.guest()).put_into_cart("vase")).open("/checkout")
+        way = bot.page.select("[name=way][value*=transfer]")[0]["value"]
+        await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": way})
+        cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
+        requests.append(raw(f"GET {bot.url.path}", f"Cookie: {cookies}"))
+    async with flood(pages.server.make_url("/"), (requests * 2)[:100]):
+        await guests_buy(pages)
+
+
+async def test_forged_marks_of_the_pages(pages: Pages) -> None:
+    request = raw("GET /v1/products", sender=f"{ATTACKER}%pages=999, 127.0.0.1")
+    async with flood(pages.paid.shop.orders.make_url("/"), [request] * 100):
+        await guests_buy(pages)
+        customer = await pages.paid.shop.customer()
+        order = {"lines": [{"sku": "pot", "quantity": 1}]}
+        assert (await pages.paid.shop.orders.post("/v1/orders", json=order, headers=customer.once())).status == 201

@@ -1,0 +1,60 @@
+"""No request causes work before it is admitted, in the pages or in the APIs."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+
+from services.pages import routing
+from services.shared.http.admission import Gate, Overloaded
+from services.shared.http.connections import why_refused
+from tests.services.pages.conftest import Pages
+from tests.services.pages.staff.test_products import upload
+
+
+async def test_uploads_are_parsed_only_for_browsers_of_staff(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    staff = await (await pages.staff()).open("/staff/products/cup")
+    editor = staff.url, staff.html
+    await (await staff.open("/account")).submit("sign-out")
+    staff.url, staff.html = editor
+    assert await upload(staff, {"brand": "Kiln"}, b"a photo") == 403
+    assert staff.page.select("[name=held]"), "what was typed survives the end of the session"
+    monkeypatch.setattr(web.BaseRequest, "multipart", parse := Mock())
+    headers = {"Content-Type": "multipart/form-data; boundary=x"}
+    guest, customer = await pages.guest(), await pages.customer()
+    for visitor in (guest, customer):
+        await visitor.request("POST", visitor.url.with_path("/staff/import"), data=b"\n" * 100, headers=headers)
+    assert (parse.called, guest.url.path, customer.status) == (False, "/sign-in", 403)
+
+
+async def test_only_probes_and_staff_pass_a_closed_gate(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop, guest = pages.paid.shop, await pages.guest()
+    monkeypatch.setattr(Gate, "enter", Mock(side_effect=Overloaded(0)))
+    monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
+    requests: list[tuple[str, str, dict[str, Any]]] = [
+        *(("GET", path, {}) for path in ("/nothing", "/static/x", "/problems/internal", "/staff")),
+        ("PUT", "/cart", {}),
+        ("POST", "/robots.txt", {}),
+        ("POST", "/cart", {"headers": {"Sec-Fetch-Site": "cross-site"}}),
+        ("POST", "/cart", {"headers": {"If-Match": "*"}}),
+        ("POST", "/cart", {"data": b"%41" * 3000}),
+        ("POST", "/cart", {"data": b"%41" * 30_000}),
+        ("POST", "/staff/import", {"headers": {"Content-Type": "multipart/form-data"}}),
+    ]
+    for method, path, options in requests:
+        assert (await guest.request(method, guest.url.with_path(path), **options)).status == 503, (method, path)
+    assert (parse.called, (await guest.open("/livez")).status) == (False, 200)
+    for api, form in ((shop.users, "/v1/sessions"), (shop.orders, "/v1/quote")):
+        for path in ("/nothing", "/docs", "/openapi.json"):
+            assert (await api.get(path)).status == 503, path
+        assert (await api.patch(form)).status == (await api.post(f"{form}?x=1", json=[])).status == 503
+        assert (await api.get("/livez")).status == 200
+    assert (await shop.orders.get("/v1/products", headers=pages.paid.staff.headers)).status == 200
+
+
+def test_a_query_with_too_many_parameters_is_not_parsed() -> None:
+    assert [bool(why_refused(make_mocked_request("GET", "/?" + "a&" * count))) for count in (99, 100)] == [False, True]
