@@ -70,7 +70,7 @@ SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
 # The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
 _USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
-_SMALL_FORM_BYTES: Final = 8192  # parsing this much costs no more than the waiting page
+_SMALL_FORM_BYTES: Final = 8192  # parsed before admission, because the waiting page has to resubmit it
 _PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 images
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
@@ -286,6 +286,8 @@ class Router:
                 body = await read_body(request)
                 for _ in range(0 if visit.is_staff else len(body) // _SMALL_FORM_BYTES):
                     await self._take_turn(request)
+                if re.search(rb"%(?![0-9A-Fa-f]{2})", body):  # no browser sends this, and it is very slow to parse
+                    raise Refusal("malformed_request", 400)
                 text = body.decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):

@@ -22,7 +22,7 @@ from prometheus_client import Counter
 from services.pages.visitor.backend import Refusal
 
 T = TypeVar("T")
-Admit = Callable[[], Awaitable[None]]
+Admit = Callable[[], Awaitable[object]]
 
 _OVERHEAD_BYTES: Final = 1000  # of the Python objects around a value
 _ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region is not cached: it would evict too many

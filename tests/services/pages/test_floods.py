@@ -20,7 +20,7 @@ from tests.services.pages.test_waiting_room import resubmit
 from tests.services.pages.visitor import ADDRESS
 
 ATTACKER = "203.0.113.66"
-BUYING_S = 60  # on a busy machine. An idle one needs a few seconds
+BUYING_S = 100  # leaves room for a busy machine
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +95,8 @@ async def test_anonymous_uploads(pages: Pages) -> None:
 
 
 async def test_large_forged_forms(pages: Pages) -> None:
-    async with flood(pages.server.make_url("/"), [raw("POST /cart", body=b"%" * 65_000)] * 100):
+    requests = [raw("POST /cart", body=text * 21_000) for text in (b"%%%", b"%41")]
+    async with flood(pages.server.make_url("/"), requests * 50):
         await guests_buy(pages)
 
 

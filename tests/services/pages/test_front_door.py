@@ -6,22 +6,26 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import make_mocked_request
+from aiohttp import FormData, web
+from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
+import kvstore
 from services.pages import routing
 from services.shared.http.admission import Gate, Overloaded
+from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.connections import why_refused
+from services.shared.http.limits import Limit
+from services.users.app import create_app
 from tests.services.pages.conftest import Pages
-from tests.services.pages.staff.test_products import upload
 
 
 async def test_uploads_are_parsed_only_for_browsers_of_staff(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff = await (await pages.staff()).open("/staff/products/cup")
+    staff = await (await pages.staff()).open("/staff/new-product")
     editor = staff.url, staff.html
     await (await staff.open("/account")).submit("sign-out")
     staff.url, staff.html = editor
-    assert await upload(staff, {"brand": "Kiln"}, b"a photo") == 403
+    form = FormData(staff.fields("save", {"name": "A vase"}), default_to_multipart=True)
+    assert (await staff.request("POST", staff.url, data=form)).status == 403
     assert staff.page.select("[name=held]"), "what was typed survives the end of the session"
     monkeypatch.setattr(web.BaseRequest, "multipart", parse := Mock())
     headers = {"Content-Type": "multipart/form-data; boundary=x"}
@@ -37,10 +41,11 @@ async def test_only_probes_and_staff_pass_a_closed_gate(pages: Pages, monkeypatc
     monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
     requests: list[tuple[str, str, dict[str, Any]]] = [
         *(("GET", path, {}) for path in ("/nothing", "/static/x", "/problems/internal", "/staff")),
+        ("POST", "/cart", {"data": b"%%"}),
         ("PUT", "/cart", {}),
         ("POST", "/robots.txt", {}),
         ("POST", "/cart", {"headers": {"Sec-Fetch-Site": "cross-site"}}),
-        ("POST", "/cart", {"headers": {"If-Match": "*"}}),
+        ("POST", "/cart", {"headers": {"If-None-Match": "*"}}),
         ("POST", "/cart", {"data": b"%41" * 3000}),
         ("POST", "/cart", {"data": b"%41" * 30_000}),
         ("POST", "/staff/import", {"headers": {"Content-Type": "multipart/form-data"}}),
@@ -54,6 +59,18 @@ async def test_only_probes_and_staff_pass_a_closed_gate(pages: Pages, monkeypatc
         assert (await api.patch(form)).status == (await api.post(f"{form}?x=1", json=[])).status == 503
         assert (await api.get("/livez")).status == 200
     assert (await shop.orders.get("/v1/products", headers=pages.paid.staff.headers)).status == 200
+
+
+async def test_webhooks_queue_once_their_address_has_sent_too_many_forgeries(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Gate, "enter", enter := Mock(side_effect=Overloaded(0)))
+    app = create_app(store, None, Limit("users", 1))
+    app[PROXIES] = Proxies(["127.0.0.1"])
+    async with TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"}) as client:
+        for queued in (0, 1):
+            await client.post("/v1/erased-contacts", json={})
+            assert enter.call_count == queued
 
 
 def test_a_query_with_too_many_parameters_is_not_parsed() -> None:

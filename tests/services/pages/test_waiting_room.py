@@ -200,7 +200,7 @@ async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages:
         form, url = {"do": "add", "sku": "cup", "quantity": "1"}, ada.url.with_path("/products/cup")
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}, {}):
             await ada.request("POST", url, data=form, headers=headers)
-            assert (ada.status, ada.page.select("form[data-retry]")) == (403, [])
+            assert (ada.status, ada.page.select("form[data-retry]")) == (503, [])
         await ada.request("POST", url, data=form | {"form_token": "old"}, headers={"Sec-Fetch-Site": "same-origin"})
     clock.now_s += 1
     assert "Nothing was done" in (await resubmit(ada)).text()

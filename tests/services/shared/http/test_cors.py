@@ -26,7 +26,7 @@ PREFLIGHT = {"Access-Control-Request-Method": "POST"}
 @pytest.mark.parametrize("service", [users, orders])
 async def test_only_a_named_origin_reads_responses_and_errors(store: kvstore.Client, service: Any) -> None:
     settings = service.Settings(cors_origins=["https://App.example:443/"])
-    app = service.create_app(store, None, Limit("tests", 1), settings)
+    app = service.create_app(store, None, Limit("tests", 2), settings)
     app[PROXIES] = Proxies(["127.0.0.1"])
     async with TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"}) as client:
         for origin in ("null", "", "http://app.example", f"{APP}:8443", f"{APP}.evil.example"):
