@@ -55,7 +55,7 @@ from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, 
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
-from services.pages.waiting_room import WAITED, MustWait, WaitingRoom
+from services.pages.waiting_room import WAITED, HoldInProxy, MustWait, WaitingRoom
 from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
@@ -230,6 +230,8 @@ class Router:
             if request.method == "POST" and visit is not None:
                 reject_conditions(request)
                 await self._read_form(page, visit)
+        except HoldInProxy:
+            raise
         except MustWait as wait:  # the waiting page would lose the unparsed form, whereas reloading this one resends it
             raise Refusal("rate_limited" if wait.status == 429 else "overloaded", wait.status) from None
         except Exception:

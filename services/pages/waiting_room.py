@@ -65,7 +65,7 @@ class MustWait(Exception):
         self.status, self.retry_s, self.ticket = status, retry_s, ticket
 
 
-class _HoldInProxy(MustWait):
+class HoldInProxy(MustWait):
     """The proxy should wait for `retry_s` without a connection to the pages, and then serve its own waiting page."""
 
 
@@ -181,7 +181,7 @@ class WaitingRoom:
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
         """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
         with a password is resubmitted without it, and marked so that it is only shown again."""
-        if isinstance(wait, _HoldInProxy):
+        if isinstance(wait, HoldInProxy):
             return web.Response(
                 status=503, content_type="text/html", headers={"X-Accel-Redirect": f"@hold{wait.retry_s}"}
             )
@@ -197,11 +197,9 @@ class WaitingRoom:
         return response
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
-        """Slow down a client that retries immediately. Raises `_HoldInProxy` if the proxy should take over."""
+        """Slow down a client that retries immediately. Raises `HoldInProxy` if the proxy should take over."""
         if self._delayed >= _DELAYED_BEHIND_PROXY_MAX and request.headers.get("Shop-Proxy") == "holds":
-            raise _HoldInProxy(
-                503, max((hold_s for hold_s in _HOLDS_S if hold_s <= delay_s), default=_HOLDS_S[0]), None
-            )
+            raise HoldInProxy(503, max((hold_s for hold_s in _HOLDS_S if hold_s <= delay_s), default=_HOLDS_S[0]), None)
         if self._delayed < self._delayed_max:
             self._delayed += 1
             try:
