@@ -58,7 +58,7 @@ _PAGE_SCRIPT: Final = _script("page.js")
 _SCRIPT: Final = _script("live.js")
 # The form may have a field named "submit", which would hide the method.
 _RETRY_SCRIPT: Final = (
-    "const f=document.forms[0];f.firstChild.hidden=false;"
+    "const f=document.forms[0];f.firstChild.hidden=false;f.lastElementChild.hidden=true;"
     "setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
 )
 _SCRIPT_HASHES: Final = " ".join(

@@ -27,7 +27,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.checkout_pass import VALID_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure
 from services.pages.visitor.visit import Site, Visit
-from services.shared.http.admission import GATE, LATE_S, WAIT_S, Overloaded, Stage
+from services.shared.http.admission import FAIR_REQUESTS, GATE, LATE_S, WAIT_S, Overloaded, Stage
 from services.shared.http.client_addresses import counted_client, limited_client
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
@@ -78,12 +78,14 @@ class WaitingRoom:
         self._delayed, self._delayed_max = 0, min(_DELAYED_MAX, connections_max() // 4)
         self._reading_stock = asyncio.Lock()
         self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, VALID_S)
-        self._order_keys: TTLCache[float, int] = TTLCache(_USED_MAX, VALID_S)  # by pass: a hash of its order's key
+        # By pass: the hashed idempotency key of each order that has used it, or is in flight.
+        self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, VALID_S)
+        self._unadmitted = Limit("unadmitted", *FAIR_REQUESTS)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
         """Return whether the visitor's cart has passed the queue. The retry of an order can still use its pass."""
         held, key = visit.memory.checkout_pass, hash(visit.text("key"))
-        if held is None or not held.is_valid or self._order_keys.get(held.arrived_s, key) != key:
+        if held is None or not held.is_valid or set(self._order_keys.get(held.arrived_s, ())) - {key}:
             return False
         return not is_order or held.covers(visit.form)
 
@@ -91,21 +93,24 @@ class WaitingRoom:
     def ordering(self, visit: Visit) -> Iterator[None]:
         """Reserve the visitor's pass for this order, so that a copy of the cookie cannot use it for another."""
         held = visit.memory.checkout_pass
-        if held is None or held.arrived_s in self._order_keys:
+        if held is None:
             yield
             return
-        self._order_keys[held.arrived_s] = hash(visit.text("key"))
+        keys = self._order_keys.setdefault(held.arrived_s, [])
+        keys.append(key := hash(visit.text("key")))
         try:
             yield
         finally:
             if visit.memory.checkout_pass is not None:  # no order was placed
-                self._order_keys.pop(held.arrived_s, None)
+                keys.remove(key)
 
     async def enter_new_cart(self, visit: Visit) -> None:
         """Like `enter`, but report goods that are sold out instead of queuing for them, and issue a pass."""
         request = visit.request
         units = await self._units(visit) if time.time() - request.app[GATE].refused_s < LATE_S else None
         if units == 0:
+            if self._is_flooding(request):
+                await self._delay(request, WAIT_S)
             raise MustWait(409, 0, None)
         arrived_s = await self.enter(request, Stage.NEW_CART, request[NOTES].caller_id, units)
         if visit.form or visit.memory.cart_units or visit.user is not None:  # an empty cart needs no cookie
@@ -117,8 +122,8 @@ class WaitingRoom:
         units, read_s = visit.stock.get(sku, (None, now_s))
         if now_s - read_s > _STOCK_FRESH_S and not self._reading_stock.locked():
             async with self._reading_stock:
-                units = None
-                with suppress(Refusal):  # the visitor then queues as usual
+                units = 1 if units == 0 else units
+                with suppress(Refusal):  # the visitor then queues, and retries soon
                     quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
@@ -136,7 +141,7 @@ class WaitingRoom:
         if request[NOTES].release_slot is not None:
             return ticket.arrived_s
         if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
-            if ticket.reloads >= _FREE_RELOADS:
+            if ticket.reloads >= _FREE_RELOADS or self._is_flooding(request):
                 await self._delay(request, min(ticket.due_s - now_s, _HOLDS_S[-1]))
             retry_s = Overloaded(ticket.due_s - time.time()).retry_s
             raise MustWait(503, retry_s, ticket._replace(reloads=ticket.reloads + 1))
@@ -150,13 +155,11 @@ class WaitingRoom:
         except Overloaded as refusal:
             if limit is not None:
                 limit.give_back(client)
-            if refusal.is_greedy:
+            if refusal.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
                 await self._delay(request, WAIT_S)
+                raise MustWait(503, min(refusal.retry_s, LATE_S // 4), None) from None
             now_s = time.time()
-            arrived_s = now_s if refusal.is_greedy else ticket.arrived_s  # or a flood could keep a ticket alive
-            renewed = _Ticket(
-                arrived_s, ticket.stage, now_s + refusal.retry_s, ticket.reloads, now_s + refusal.wait_s, refusal.ahead
-            )
+            renewed = ticket._replace(due_s=now_s + refusal.retry_s, turn_s=now_s + refusal.wait_s, ahead=refusal.ahead)
             is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
             raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
         except Problem as problem:
@@ -195,6 +198,12 @@ class WaitingRoom:
         if wait.ticket is not None:
             self._set(visit.request, response, wait.ticket)
         return response
+
+    def _is_flooding(self, request: web.Request) -> bool:
+        """Count a request that is answered without admission, and return whether its address sends too many."""
+        is_flooding = bool(self._unadmitted.wait_s(client := counted_client(request)))
+        self._unadmitted.add(client, not is_flooding)
+        return is_flooding
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
         """Slow down a client that retries immediately. Raises `HoldInProxy` if the proxy should take over."""

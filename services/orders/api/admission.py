@@ -55,7 +55,7 @@ class OrderAdmission:
         is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDERS
         try:
             if is_behind_queue and (left_s := arrived_s + self._backlog_s - now_s) > 0:
-                raise Overloaded(left_s)
+                raise Overloaded(left_s, is_greedy=request.app[GATE].is_greedy(request, stage))
             await request.app[GATE].enter(request, stage, arrived_s)
         except Overloaded as refusal:
             if key is not None and not refusal.is_greedy:

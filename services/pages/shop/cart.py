@@ -17,6 +17,7 @@ from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.checkout_pass import fingerprint
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, REFUSALS
@@ -135,6 +136,8 @@ async def add(visit: Visit) -> str:
     cart = await users_cart(visit)
     held = _held(cart) if visit.user is not None else visit.memory.guest_cart
     await _set_lines(visit, cart, {sku: held.get(sku, 0) + more})
+    if visit.memory.checkout_pass is not None:
+        visit.memory.checkout_pass.goods = fingerprint({*held, sku})
     visit.say(N_("Added to your cart."))
     return "/cart" if visit.has_cookie else "/cart?first=1"
 

@@ -73,7 +73,7 @@ class Cache(Generic[T]):
         if entry is not None and (time.monotonic() < entry.expires_s or key in self._making):
             self._hits.inc()
             return entry.value
-        if entry is None and admit is not None:  # others must not wait for a request that is still queueing
+        if admit is not None:  # others must not depend on a request that is still queueing
             await admit()
             return await self.get(key, make)
         if key in self._making:
@@ -86,14 +86,12 @@ class Cache(Generic[T]):
         self._misses.inc()
         if key in self._making or not self._ttl_s:
             return (await make()).value
-        return await self._fill(key, make, admit)
+        return await self._fill(key, make)
 
-    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]], admit: Admit | None) -> T:
+    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
         future = self._making[key] = asyncio.get_running_loop().create_future()
         made: Entry[T] | Refusal | None = None
         try:
-            if admit is not None:
-                await admit()
             made = entry = await make()
         except Refusal as refusal:
             if refusal.is_transient:  # any other may concern only this visitor, such as a rate limit

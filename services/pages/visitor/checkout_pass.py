@@ -21,21 +21,23 @@ VALID_S: Final = 900  # enough to sign in and type an address
 
 class CheckoutPass(Struct, array_like=True):
     """Times are in seconds since 1970. `arrived_s` also identifies the pass. `goods` is the `fingerprint` of the SKUs,
-    or None until they have been seen in stock. `cart` is the id and version of an account's cart with these SKUs."""
+    or None until the cart is known. `cart` is the id and version of an account's cart with these SKUs."""
 
     arrived_s: float
     admitted_s: float
     goods: int | None = None
     cart: str = ""
+    is_priced: bool = False
 
     @property
     def is_valid(self) -> bool:
-        return time.time() - self.admitted_s < (_UNPRICED_S if self.goods is None else VALID_S)
+        return time.time() - self.admitted_s < (VALID_S if self.is_priced else _UNPRICED_S)
 
     def note_priced(self, cart: CartBody | QuoteBody) -> None:
         goods = fingerprint(line.sku for line in cart.lines)
-        if self.goods is None and self.is_valid and all(line.product_id and line.available != 0 for line in cart.lines):
-            self.goods = goods
+        if not self.is_priced and self.is_valid and self.goods in (None, goods):
+            self.goods = fingerprint(line.sku for line in cart.lines if line.product_id and line.available != 0)
+            self.is_priced = True
         if self.goods == goods and isinstance(cart, CartBody):
             self.cart = f"{cart.id}:{cart.version}"
 
@@ -46,7 +48,7 @@ class CheckoutPass(Struct, array_like=True):
     def covers(self, form: Mapping[str, str]) -> bool:
         """Return whether the checkout's form names only admitted goods."""
         if skus := [name.removeprefix("pieces:") for name in form if name.startswith("pieces:")]:
-            return "cart_id" not in form and self.goods == fingerprint(skus)
+            return self.is_priced and "cart_id" not in form and self.goods == fingerprint(skus)
         return self.cart == f"{form.get('cart_id')}:{form.get('cart_version')}"
 
 

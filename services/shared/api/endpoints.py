@@ -347,8 +347,8 @@ class Api:
         try:
             if self._admission is not None:
                 await self._admission.enter(request, stage)
-        except Overloaded:
-            if self._limit is not None:
+        except Overloaded as refusal:
+            if self._limit is not None and not refusal.is_greedy:
                 self._limit.give_back(charged_client)
             raise
 

@@ -46,7 +46,7 @@ _RATE_WINDOW_S: Final = 10.0
 _RATE_MIN: Final = 10.0  # admissions a second. Without a minimum, a brief stall would send everybody away for hours
 _SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # spreads out the retries of those who will probably get nothing
 _ORDER_VIEWS: Final = 10, 60.0  # for one order, in seconds. Only further views count against the address
-_FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
+FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
 LATE_S: Final = 120  # how late a retry may be and keep its position. Browsers run hidden tabs once a minute
 BACKLOG_KNOWN_S: Final = 3.0  # without a refusal for this long, the queue is over
 _LOG_EVERY_S: Final = 60.0
@@ -161,7 +161,7 @@ class Gate:
             purchases if one < Stage.PAGE else catalogue if one < Stage.ACCOUNT else accounts for one in Stage
         ]
         self._waiting_max = min(_WAITING_MAX, connections_max() // 8)
-        self._fair = Limit("fair", *_FAIR_REQUESTS)
+        self._fair = Limit("fair", *FAIR_REQUESTS)
         self._order_views = Limit("order views", *_ORDER_VIEWS)
         self._queues = [_Queue() for _ in Stage]
         self._numbers = count()
@@ -183,7 +183,7 @@ class Gate:
             pool.free -= 1
             notes.release_slot = pool.release
             return
-        loop, is_greedy = asyncio.get_running_loop(), self._is_greedy(request, stage)
+        loop, is_greedy = asyncio.get_running_loop(), self.is_greedy(request, stage)
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
         if stage is Stage.NEW_CART and len(new_carts := pool.of_stage(stage)) > _NEXT_MAX:
             pool.refuse(new_carts[-1])
@@ -204,7 +204,7 @@ class Gate:
         if has_left(request):  # nobody would see the response, which may confirm a payment
             raise Overloaded(0)
 
-    def _is_greedy(self, request: web.Request, stage: Stage) -> bool:
+    def is_greedy(self, request: web.Request, stage: Stage) -> bool:
         """Count a request, and return whether its client has exceeded its fair share."""
         shares: list[tuple[Limit, object]] = [(self._fair, (counted_client(request), stage))]
         if stage is Stage.CONFIRMATION:  # a flood from the same address must not hide a buyer's confirmation
@@ -227,7 +227,8 @@ class Gate:
             self._logged_s = now_s
             log.warning("the queue is active", stage=stage)
         ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(present, waiter), queue.rate(now_s)
-        retry_s = 0.0 if ahead < _NEXT_MAX else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
+        is_next = ahead < _NEXT_MAX and len(pool.waiters) < self._waiting_max  # a full pool would reject it again
+        retry_s = 0.0 if is_next else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
         if units is not None:
             retry_s = min(retry_s, units / rate / 2 + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
         if not waiter.is_greedy:

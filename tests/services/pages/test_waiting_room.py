@@ -147,9 +147,18 @@ async def test_priority_covers_one_order_of_the_admitted_goods(
     assert await stage_of("/checkout", form | {"pieces:pot": "1", "key": "a" * 32}) is Stage.NEW_CART
     assert await stage_of("/checkout", form | {"cart_id": "1", "key": "b" * 32}) is Stage.NEW_CART
     assert await stage_of("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
-    assert await stage_of("/checkout", form) is Stage.ORDER
+    await asyncio.gather(stage_of("/checkout", form | {"total": ""}), stage_of("/checkout", form))
+    assert await stage_of("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, "a failed twin releases nothing"
     assert await stage_of("/checkout", form) is Stage.ORDER, "a retry"
     assert await stage_of("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
+
+
+async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, entered: list[tuple[Stage, float]]) -> None:
+    await pages.customer("ada@example.com")
+    ada = await (await (await pages.guest()).put_into_cart("cup")).sign_in("ada@example.com")
+    entered.clear()
+    await (await ada.open("/checkout")).submit("order", {"then": "update"})
+    assert [stage for stage, _ in entered] == [Stage.CART, Stage.ORDER]
 
 
 async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
