@@ -16,7 +16,7 @@ from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, pick
-from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, UNCONFIRMED
+from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, LONGEST_WAIT, UNCONFIRMED
 from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
 from bench.sale import cores
@@ -189,7 +189,7 @@ def _crowd(run: crowd.Crowds) -> str:
         raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Measure the crowd again")
     rows = [
         (name, *(crowd.median_of(rounds, name) for rounds in columns.values()))
-        for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED)
+        for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED, LONGEST_WAIT)
     ]
     origin = _wrapped(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
     return f"{origin}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"

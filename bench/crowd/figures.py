@@ -10,6 +10,7 @@ from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Vis
 GOODPUT, DRAINING = "goodput while people arrive, %", "goodput while the queue drains, %"
 UNCONFIRMED, P99 = "**charged without confirmation**", "p99 of admitted requests, s"
 EARLIEST, WAITED = "winners who arrived earliest, %", "buyers who saw a waiting page"
+LONGEST_WAIT = "longest wait for a confirmation, s"
 STEP_S = 10  # of the figures over time
 _DRAIN_MIN_S = 5.0  # a shorter time contains too few purchases for a rate
 _NOTICE_S = 25
@@ -53,7 +54,7 @@ def outcomes(seen: Observations) -> dict[str, float]:
         figures |= {
             EARLIEST: 100 * sum(buyer.outcome == COMPLETED for buyer in buyers[: len(winners)]) / len(winners),
             "hammerers, % of wins": 100 * sum(winner.is_hammerer for winner in winners) / len(winners),
-            "longest wait for a confirmation, s": max(winner.ended_s - winner.ordered_s for winner in winners),
+            LONGEST_WAIT: max(winner.ended_s - winner.ordered_s for winner in winners),
         }
     return figures
 

@@ -185,13 +185,11 @@ async def test_the_proxy_holds_a_request_when_the_pages_ask(front: Front) -> Non
 
 
 @only_nginx
-async def test_an_address_with_many_requests_pauses(front: Front) -> None:
-    await front.start(nginx={"lane_clients 64": "lane_clients 1", "delay 3s": "delay 200ms"})
+async def test_an_address_with_many_requests_gets_the_static_page(front: Front) -> None:
+    await front.start(nginx={"lane_clients 64": "lane_clients 1", "delay 2s": "delay 200ms"})
     await front.stall("GET /?block=1")
     await front.until_seen(1)
-    started_s = time.monotonic()
-    assert (await front.send("/products/a", "a=1"))[:2] == (200, "a=1")
-    assert time.monotonic() - started_s > 0.18
+    assert ((await front.send("/products/a", "a=1"))[0], len(front.seen)) == (503, 1)
 
 
 @only_nginx

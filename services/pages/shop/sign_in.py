@@ -33,10 +33,8 @@ async def sign_in(visit: Visit) -> str | web.Response:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     guest = visit.memory
-    visit.forget_user()
-    visit.memory.checkout_pass = (
-        guest.checkout_pass
-    )  # the forms get a new token, because somebody else may know the guest's
+    visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
+    visit.memory.checkout_pass = guest.checkout_pass
     visit.take_tokens(granted)
     visit.memory.guest_cart, visit.memory.cart_units = guest.guest_cart, sum(guest.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
