@@ -233,8 +233,8 @@ async def back_up(
         try:
             pages = _exported(client, await client.export(address=address), address)
             leapt_ms = (await client.status(address)).leapt_ms  # it must not be older than the records
-        except (Refused, Unavailable) as error:
-            if attempt == _ATTEMPTS_MAX or (isinstance(error, Refused) and error.code != "export_ended"):
+        except Unavailable:
+            if attempt == _ATTEMPTS_MAX:
                 raise
             continue
         try:

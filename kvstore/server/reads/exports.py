@@ -69,11 +69,7 @@ class Exports:
         found.used_at = now
         if request.page != found.page:
             export = found.export
-            try:
-                records, more = export.page(request.limit or PAGE_RECORDS)
-            except OSError as error:  # this has closed the export, so a retry could not say why
-                why = f"this node cannot read all records, so use another one: {error}"
-                return codec.encode_result(model.ErrorResult("export_ended", why))
+            records, more = export.page(request.limit or PAGE_RECORDS)
             found.response = codec.encode_result(
                 model.ExportPage(export.revision, name, export.size_bytes, records, more, export.checksum)
             )

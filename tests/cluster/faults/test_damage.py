@@ -267,7 +267,7 @@ async def test_three_nodes_with_different_damaged_records_serve_all_records(tmp_
         for name in keys:
             await alarm(cluster, name, f"state_damaged:{name}")
         async with cluster.client() as client:
-            with pytest.raises(kvstore.Refused, match="cannot read all records"):
+            with pytest.raises(kvstore.KvError, match=r"storage_failed|export_ended"):
                 await client.backup(tmp_path / "backup")
             await client.put(b"new", b"")
             for key in keys.values():

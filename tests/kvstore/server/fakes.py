@@ -49,6 +49,8 @@ def time_shares(world: World) -> TimeShares:
 class FakeMachine:
     """Applies and answers Put requests, and keeps every batch."""
 
+    damage = ""
+
     def __init__(self) -> None:
         self.revision = self.compacted_revision = 0
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time

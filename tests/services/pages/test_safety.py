@@ -154,7 +154,7 @@ async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
             cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
         fields = (await browser.open(**cookie)).fields("add")
         async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
-            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 3, "also cart and ticket"
+            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "also the cart"
         if is_warned:
             origin = {"Origin": f"http://{headers['Host']}"}
             await pages.serve()

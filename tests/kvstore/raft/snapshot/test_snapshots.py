@@ -39,7 +39,7 @@ def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: py
 
     monkeypatch.setattr(leader.machine, "checkpoint", counted)
     with monkeypatch.context() as full:
-        full.setattr(node._snapshots._receiver, "_prepare", no_space)
+        full.setattr(node._snapshots.receiver, "_prepare", no_space)
         cluster.time.advance(4 * RETRY_S)
         assert 2 <= len(taken) <= 5
         assert leader.status().alarms == ("snapshot_failed:c",)

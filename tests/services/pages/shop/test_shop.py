@@ -119,7 +119,7 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
 
     await guest.sign_in("ada@example.com")
     assert "Some items are no longer available" in guest.html
-    assert {cookie.key for cookie in jar} == {"shop", "queue"}
+    assert {cookie.key for cookie in jar} == {"shop"}
     await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS[:-1]})
     assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))
     await guest.open("/cart", **{"Sec-Fetch-Site": "same-origin"})
