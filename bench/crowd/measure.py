@@ -143,6 +143,8 @@ class _Round:
                 f"crowd-{number}": await self._crowd(scenario, f"crowd-{number}", capacity)
                 for number, scenario in enumerate(self._run.scenarios)
             }
+            if measured and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
+                measured[0].figures["capacity after the crowds"] = (await self._capacity(path)).figures[_CAPACITY]
             ledger, orders = await self._ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
@@ -159,9 +161,9 @@ class _Round:
 
     async def _settle(self, seen: Observations) -> None:
         if failed := [buyer.outcome for buyer in seen.visitors if buyer.outcome != COMPLETED]:
-            raise BenchError(f"{len(failed)} purchases failed before any crowd came. The first: {failed[0]}")
+            raise BenchError(f"{len(failed)} purchases failed without a crowd. The first: {failed[0]}")
         if not await self._shop.until_idle(self._provider):
-            raise BenchError("the shop did not become idle before the first crowd")
+            raise BenchError("the shop did not become idle")
 
     async def _capacity(self, path: str) -> Result:
         """Measure the purchases a second of a closed loop, and the CPU time of one, with its email and invoice."""

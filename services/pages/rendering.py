@@ -155,10 +155,10 @@ def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Respons
 
 
 def waiting_response(
-    visit: Visit, status: int, retry_s: int, form: Mapping[str, str], wait_s: float, is_scarce: bool
+    visit: Visit, status: int, retry_s: int, form: Mapping[str, str], facts: Mapping[str, Any]
 ) -> web.Response:
     """Return the waiting page. After `retry_s` seconds it sends `form`, or if that is empty, loads its address."""
-    view = View("waiting.html", status=status, retry_s=retry_s, form=form, wait_s=wait_s, is_scarce=is_scarce)
+    view = View("waiting.html", status=status, retry_s=retry_s, form=form, **facts)
     response = view.response(visit, status)
     response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
     if not form:

@@ -43,7 +43,7 @@ _USED_MAX: Final = 100_000  # tickets, and passes. That is more than a process a
 _STOCK_FRESH_S: Final = 1.0  # stock returns when a reservation expires, so "sold out" must not last
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
 _REDIRECT_S: Final = 0.1  # a typical round trip to a browser
-_FREE_RELOADS: Final = 2  # a person who has pressed reload should not think that the shop is down
+_PROMPT_RELOADS: Final = 5, 1.0  # early reloads that a process answers without a delay, in seconds: 1 % of its time
 _HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations offer
 _DELAYED_BEHIND_PROXY_MAX: Final = 32  # such a proxy opens only a limited number of connections
 _DELAYED_MAX: Final = 4096  # requests. Each has only a connection and its form
@@ -53,7 +53,6 @@ class _Ticket(NamedTuple):
     arrived_s: float
     stage: float
     due_s: float = 0.0  # 0 for a visitor who has just arrived
-    reloads: float = 0
     turn_s: float = 0.0
     ahead: float = 0
 
@@ -61,8 +60,8 @@ class _Ticket(NamedTuple):
 class MustWait(Exception):
     """A request was not admitted. `status` is 503, 429 if its client is over the rate limit, or 409 if sold out."""
 
-    def __init__(self, status: int, retry_s: int, ticket: _Ticket | None) -> None:
-        self.status, self.retry_s, self.ticket = status, retry_s, ticket
+    def __init__(self, status: int, retry_s: int, ticket: _Ticket | None, *, is_flood: bool = False) -> None:
+        self.status, self.retry_s, self.ticket, self.is_flood = status, retry_s, ticket, is_flood
 
 
 class HoldInProxy(MustWait):
@@ -81,6 +80,7 @@ class WaitingRoom:
         # By pass: the hashed idempotency key of each order that has used it, or is in flight.
         self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, VALID_S)
         self._unadmitted = Limit("unadmitted", *FAIR_REQUESTS)
+        self._prompt_reloads = Limit("prompt reloads", *_PROMPT_RELOADS)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
         """Return whether the visitor's cart has passed the queue. The retry of an order can still use its pass."""
@@ -141,10 +141,11 @@ class WaitingRoom:
         if request[NOTES].release_slot is not None:
             return ticket.arrived_s
         if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
-            if ticket.reloads >= _FREE_RELOADS or self._is_flooding(request):
+            if self._prompt_reloads.wait_s("all") or self._is_flooding(request):
                 await self._delay(request, min(ticket.due_s - now_s, _HOLDS_S[-1]))
-            retry_s = Overloaded(ticket.due_s - time.time()).retry_s
-            raise MustWait(503, retry_s, ticket._replace(reloads=ticket.reloads + 1))
+            else:  # a person who has pressed reload should not think that the shop is down
+                self._prompt_reloads.add("all", 1)
+            raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
         client = limited_client(request, user_id) if stage is None or stage.is_rate_limited else None
         limit = self._limit if client is not None else None
         try:
@@ -157,14 +158,14 @@ class WaitingRoom:
                 limit.give_back(client)
             if refusal.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
                 await self._delay(request, WAIT_S)
-                raise MustWait(503, min(refusal.retry_s, LATE_S // 4), None) from None
+                raise MustWait(503, min(refusal.retry_s, LATE_S // 4), None, is_flood=True) from None
             now_s = time.time()
             renewed = ticket._replace(due_s=now_s + refusal.retry_s, turn_s=now_s + refusal.wait_s, ahead=refusal.ahead)
             is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
             raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
         except Problem as problem:
             await self._delay(request, WAIT_S)  # otherwise a flood would come straight back
-            raise MustWait(429, int((problem.headers or {})["Retry-After"]), None) from None
+            raise MustWait(429, int((problem.headers or {})["Retry-After"]), None, is_flood=True) from None
         if ticket is sent:
             if ticket.arrived_s in self._used_tickets:  # a copy was waiting at the same time
                 raise MustWait(503, 0, None)
@@ -194,7 +195,8 @@ class WaitingRoom:
         form = {WAITED: "1", **form} if visit.has_secret else form
         wait_s, ahead = (wait.ticket.turn_s - time.time(), wait.ticket.ahead) if wait.ticket else (0, 0)
         units, _ = visit.stock.get(visit.text("sku"), (None, 0))
-        response = waiting_response(visit, wait.status, wait.retry_s, form, wait_s, units is not None and ahead > units)
+        facts = {"wait_s": wait_s, "is_scarce": units is not None and ahead > units, "is_flood": wait.is_flood}
+        response = waiting_response(visit, wait.status, wait.retry_s, form, facts)
         if wait.ticket is not None:
             self._set(visit.request, response, wait.ticket)
         return response

@@ -38,7 +38,9 @@ from services.shared.problems import Problem
 
 WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrives within 3 s
 _WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
-_BUYERS_WAIT_FACTOR: Final = 5  # buyers who were admitted together finish typing together, and must outlast that wave
+# Buyers who were admitted together finish typing together, and must outlast that wave. Those who are next in the queue
+# wait as long, because they already see the waiting page.
+_LONG_WAIT_FACTOR: Final = 5
 _NEXT_MAX: Final = 64  # new carts that wait in the pool, and retry immediately so that later arrivals cannot overtake
 _GREEDY_MAX: Final = 32  # waiters of flooding clients. Each occupies one of the proxy's limited connections
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
@@ -189,8 +191,9 @@ class Gate:
             pool.refuse(new_carts[-1])
         elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_MAX):
             pool.refuse(pool.waiters[-1])
-        is_buyer = stage < Stage.NEW_CART and not is_greedy
-        timer = loop.call_later(WAIT_S * (_BUYERS_WAIT_FACTOR if is_buyer else 1), pool.refuse, waiter)
+        has_queued = stage is Stage.NEW_CART and time.time() - arrived_s > WAIT_S
+        waits_long = (stage < Stage.NEW_CART or has_queued) and not is_greedy
+        timer = loop.call_later(WAIT_S * (_LONG_WAIT_FACTOR if waits_long else 1), pool.refuse, waiter)
         try:
             with request.app[STATE].waiting(request):
                 await waiter.admitted
@@ -230,7 +233,7 @@ class Gate:
         is_next = ahead < _NEXT_MAX and len(pool.waiters) < self._waiting_max  # a full pool would reject it again
         retry_s = 0.0 if is_next else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
         if units is not None:
-            retry_s = min(retry_s, units / rate / 2 + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
+            retry_s = min(retry_s, units / rate + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
         if not waiter.is_greedy:
             queue.add(waiter.arrived_s, now_s + retry_s)
         return Overloaded(retry_s, ahead, ahead / rate, is_greedy=waiter.is_greedy)

@@ -108,6 +108,7 @@ async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no
         ada = await (await pages.guest(**ADA)).open("/cart")
     assert ada.headers is not None
     assert ada.headers["Refresh"] == "1; url=/cart"
+    assert {"Secure", "HttpOnly"} <= set(ada.headers["Set-Cookie"].split("; "))
     ticket, arrived_s = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
     forged = ticket.replace("queue=1", "queue=0")
     attempts = (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 130), (ticket, "1", 1), (ticket, "1", 2)
@@ -121,12 +122,22 @@ async def test_repeated_early_reloads_are_held_by_the_proxy(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(waiting_room, "_DELAYED_BEHIND_PROXY_MAX", 0)
+    monkeypatch.setattr(waiting_room, "_PROMPT_RELOADS", (2, 3600.0))
+    await pages.serve()
     ada, holds = await pages.guest(**{"Shop-Proxy": "holds"}), []
     with overloaded(pages):
         for _ in range(4):
             async with ada.session.get(ada.url.with_path("/cart")) as response:
                 holds.append(response.headers.get("X-Accel-Redirect"))
     assert holds == [None, None, None, "@hold2"]
+
+
+async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: SimpleNamespace) -> None:
+    flooder = await pages.guest(**ADA)
+    with overloaded(pages):
+        texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_REQUESTS[0])]
+    assert "You keep your place" in texts[0]
+    assert any("Too many requests" in text for text in texts)
 
 
 async def test_priority_covers_one_order_of_the_admitted_goods(

@@ -120,7 +120,7 @@ async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
     last = [await refusal(arrived_s) for arrived_s in range(21)][-1]
     assert (last.ahead, last.wait_s, last.retry_s) == (20, 200, 100)
     assert [(await refusal(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], "a retry counts once"
-    assert (await refusal(20, units=1)).retry_s <= 23
+    assert 15 <= (await refusal(20, units=1)).retry_s <= 28, "soon after the expected sellout in 10 s"
     later_s = time.time() + 100 + 2 * PATIENCE_S
     monkeypatch.setattr(time, "time", lambda: later_s)
     assert (await refusal(30)).ahead == 0, "those who never returned are forgotten"
