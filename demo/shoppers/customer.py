@@ -226,7 +226,6 @@ class Customer:
                 "coupon_used_up",
                 *(["coupon_needs_account"] if self._is_guest else []),
                 "unpaid_limit",
-                "unpaid_budget",
                 "email_not_verified",
                 "payment_method_unavailable",
             )  # some leave many orders unpaid
@@ -269,7 +268,6 @@ class Customer:
         allowed = (
             "order_state",
             "payment_in_progress",
-            "unpaid_budget",
             "insufficient_stock",  # the goods of an unreserved order are gone
             "email_not_verified",
             "payment_method_unavailable",
@@ -330,6 +328,7 @@ class Customer:
                 )
                 self._tally.outcomes["(late transfers accepted)"] += 1
                 return marked
+        body["if_sold_out"] = "refund"
         marked, *_ = await self._command(path, note.id, payment["attempt"], body=body, by=self._staff)
         if is_late:
             raise Left("transferred_too_late")

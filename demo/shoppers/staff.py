@@ -36,6 +36,7 @@ _OVERTAKEN: Final = (
     "invalid_body",
     "too_many_refunds",
     "refund_outstanding",
+    "refund_amount_required",
     "customer_erased",
     "precondition_failed",
 )
@@ -297,6 +298,11 @@ class Staff:
     async def _actions(self, order_id: int, name: str) -> list[Any]:
         return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
 
+    async def _chosen_amount(self, order_id: int, name: str) -> dict[str, Any]:
+        """Return the field `refund_amount` if an action needs it. At least one cent is then left to refund."""
+        is_needed = any(action.get("needs_amount") for action in await self._actions(order_id, name))
+        return {"refund_amount": self._chance.randint(0, 1)} if is_needed else {}
+
     async def _overview(self, order_id: int) -> Any:
         return (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
 
@@ -337,6 +343,7 @@ class Staff:
         """Cancel goods that cannot be shipped. If these are all goods of the order, cancel the order."""
         try:
             body: dict[str, Any] = {"lines": lines, "reason": "lost and sold out"}
+            body |= await self._chosen_amount(order_id, "cancel_lines")
             await self._do("/v1/orders/{}/cancel-lines", order_id, body=body)
         except Refused:
             body = {"reason": "lost and sold out"}
@@ -399,9 +406,17 @@ class Staff:
         details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
         if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
             await self._settle_grants(order["id"])
-        overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order["id"])).body
-        if overview["shipping_hold"] == "held":
-            await self._do("/v1/orders/{}/release", order["id"], seen=overview["version"])
+        overview = await self._overview(order["id"])
+        if pending := [sent["number"] for sent in overview["withdrawals"] if sent["state"] == "open"]:
+            verb, body = ("close", {"note": "the parcel has left"}) if overview["shipments"] else ("apply", {})
+            path = "/v1/orders/{}/withdrawals/{}/" + verb
+            await self._do(path, order["id"], pending[0], body=body, seen=overview["version"])
+        elif overview["shipping_hold"] == "held":
+            if overview["is_sold_out"] and "unreserved" in details["attention_codes"]:
+                await self._do("/v1/orders/{}/cancel", order["id"], body={"reason": "sold out"})
+                return
+            allowed = (*_OVERTAKEN, _SOLD_OUT)
+            await self._do("/v1/orders/{}/release", order["id"], allowed=allowed, seen=overview["version"])
             self._tally.outcomes["(holds released)"] += 1
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
 
@@ -435,6 +450,7 @@ class Staff:
         receipt: dict[str, Any] = {"note": "checked", "received": waits, "restocked": waits}
         if self._happens(0.3):
             del receipt["restocked"]
+        receipt |= await self._chosen_amount(note.id, "receive_return")
         if self._happens(0.1):
             receipt["refund_amount"] = 0
         if not self._happens(0.1):
@@ -446,7 +462,7 @@ class Staff:
                 return
         ending, body = ("close", {"note": "it never came"})
         if self._happens(0.5):
-            ending, body = ("receive", {"note": "the rest"})
+            ending, body = ("receive", {"note": "the rest", **await self._chosen_amount(note.id, "receive_return")})
         await self._change("return", path + ending, note.id, number, body=body)
 
     # --- helpers ------------------------------------------------------------------------------------------------------

@@ -121,7 +121,7 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         f"Variants that customers can buy: {survey.buyable} of {survey.variants}."
     )
     for one in survey.obstacles:
-        where = ", ".join(filter(None, (one.value, one.country, f"such as {one.sku}")))
+        where = ", ".join(filter(None, (one.value, one.country, f"such as {', '.join(one.skus) or one.sku}")))
         print(f"Variants: {one.variants} ({where}). {OBSTACLES[one.code]} [{one.code}]")
     if is_dry_run:
         print("This was a dry run. It has changed nothing, and fetched no image.")

@@ -120,7 +120,7 @@ _FIGURES: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
 _CAUSES: Final = (("order_id", int, UNSET), ("adjustment_id", int, UNSET))
 _REMARKS: Final = (
     "address_changed", "email_confirmed", "invoice_reissued", "needs_attention", "attended", "withdrawal_received",
-    "withdrawal_decided",
+    "withdrawal_decided", "email_changed", "link_revoked", "handed_over",
 )  # fmt: skip
 
 

@@ -145,7 +145,8 @@ class Document(Struct, frozen=True):
     """An invoice, a credit note or another document. It never changes. The document of a refund has a line for each
     tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for. `edition` counts how often the
     order's invoice was issued again before. If this is such an invoice, `sold_on` is the day of the first one.
-    An invoice of a seller in the EU has `delivered_on`: the day of the first parcel, or else the day of the sale."""
+    An invoice of a seller in the EU has `delivered_on`: the day of the first parcel, or else the day of the sale.
+    A cancellation `is_printed_negative`, unless it was issued before 3.1.0."""
 
     summary: Summary
     seller: Seller
@@ -158,6 +159,7 @@ class Document(Struct, frozen=True):
     edition: int = 0
     sold_on: date | None = None
     delivered_on: date | None = None
+    is_printed_negative: bool = False
 
 
 class DocumentBody(Document, frozen=True, kw_only=True):

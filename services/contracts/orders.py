@@ -166,7 +166,8 @@ class OrderBody(Struct, frozen=True):
     is the state of the newest return.
 
     If `is_unreserved`, tell the customer before they pay: the order gets its goods and its coupon only when it is paid.
-    If they are gone by then, it is cancelled with the `cancel_reason` `sold_out`, and refunded.
+    If they are gone by then, staff wait for stock, or refund it with the `cancel_reason` `sold_out`. With cash on
+    delivery, it gets them when staff accept it. `is_handed_over`: the warehouse has been told to ship the open units.
 
     If the customer is erased, a paid order keeps its contact and tracking numbers hidden, as a proof against claims.
     They are deleted at `proof_kept_until`. If a payment is disputed at that time, they go when the dispute ends."""
@@ -192,6 +193,7 @@ class OrderBody(Struct, frozen=True):
     proof_kept_until: Timestamp | None = None
     metadata: dict[str, str] = {}
     is_unreserved: bool = False
+    is_handed_over: bool = False
 
 
 class GuestOrderBody(Struct, frozen=True):
@@ -456,7 +458,7 @@ class Balance(Struct, frozen=True):
 class ShipmentBody(Struct, frozen=True):
     """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
     not arrive. `restocked` are the units that came back and can be sold again. Only staff see these.
-    `carrier` and `tracking` may be empty."""
+    `carrier` and `tracking` may be empty. A parcel of free `replacements` has no `lines`."""
 
     order_id: int
     number: int
@@ -469,6 +471,7 @@ class ShipmentBody(Struct, frozen=True):
     restocked: tuple[LineItem, ...]
     created_at: Timestamp
     updated_at: Timestamp
+    replacements: tuple[LineItem, ...] = ()
 
 
 class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
@@ -490,8 +493,8 @@ class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
 
 
 class WithdrawalBody(Struct, frozen=True):
-    """A withdrawal from the contract. If it has neither `lines` nor `items`, it is for the whole order. `email` and
-    `items` were typed by a sender without the order's token. `note` says why staff have closed it."""
+    """A withdrawal from the contract. Unless it `is_partial`, it is for the whole order. If its sender lacked the
+    order's token, only staff see `name`, `email` and `items`. `note` says why staff have closed it."""
 
     number: int
     state: WithdrawalState
@@ -502,6 +505,7 @@ class WithdrawalBody(Struct, frozen=True):
     lines: tuple[LineItem, ...]
     note: str | None
     received_at: Timestamp
+    is_partial: bool = False
 
 
 class OrderAction(StrEnum):
@@ -525,6 +529,7 @@ class OrderAction(StrEnum):
     HOLD = "hold"
     RELEASE = "release"
     SHIP = "ship"
+    SEND_REPLACEMENT = "send_replacement"
     CANCEL_LINES = "cancel_lines"
     WRITE_OFF = "write_off"
     CHANGE_TRACKING = "change_tracking"
@@ -541,13 +546,15 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
     """An action that the caller can take now. `number` is the part of the order that it is about.
     `lines` are the most units that the command can name, and `amount` is the most money, in minor units. A field is
     left out if the action does not have it. A refund can name an amount for each of its `lines`, also if the quantity
-    is 0, and at most `shipping` of the shipping costs."""
+    is 0, and at most `shipping` of the shipping costs. For a return, `shipping` is refunded with the last unit.
+    `needs_amount` means that staff must choose the `refund_amount`."""
 
     name: OrderAction
     number: int = 0
     lines: tuple[LineItem, ...] = ()
     amount: int = 0
     shipping: int = 0
+    needs_amount: bool = False
 
 
 class HoldReason(StrEnum):
@@ -564,6 +571,8 @@ class HoldReason(StrEnum):
     HELD_BY_STAFF = "held_by_staff"
     CHANGED_AFTER_RELEASE = "changed_after_release"
     WITHDRAWN = "withdrawn_by_customer"
+    LOST_AFTER_REFUND = "lost_after_refund"
+    UNRESERVED = "unreserved"
 
 
 class ShippingHold(StrEnum):
@@ -598,6 +607,7 @@ class Step(StrEnum):
     SEND_GOODS_BACK = "send_goods_back"
     CAPTURE = "capture"
     SHIP = "ship"
+    RESTOCK = "restock"
     DECIDE_RETURN = "decide_return"
     SEND_REFUND = "send_refund"
     PROCESS_PAYMENT = "process_payment"

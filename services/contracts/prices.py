@@ -63,6 +63,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     - `shipping`: the shipping costs, split over the tax rates. `by_rate`: lines and shipping together. Both have the
       highest rate first.
     - `shipping_method`: left out if nothing is shipped, or if the shop's rate has only a price.
+    - `shipping_surcharge`: how much more the method costs than the cheapest delivery, including tax.
     """
 
     prices: PriceMode = PriceMode.GROSS
@@ -76,6 +77,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     shipping: tuple[Taxed, ...] = ()
     by_rate: tuple[Taxed, ...] = ()
     shipping_method: ShippingMethod | None = None
+    shipping_surcharge: int = 0
 
     @property
     def is_pickup(self) -> bool:

@@ -113,8 +113,8 @@ class TextBody(Struct, frozen=True):
 class Budget(Struct, frozen=True):
     """The limits for unpaid orders.
 
-    - `stock_percent`: the share of the stock that bank transfers and cash on delivery may reserve. 100 means no limit.
-    - `orders`: how many may be open without a reservation. Above that, or above 9,900, the oldest expire early.
+    - `stock_percent`: the share of a product that bank transfers and cash on delivery may reserve. 100 means no limit.
+    - `orders`: ignored since 3.1.0.
     - `emails_per_hour`: about these orders. Mail servers notice hundreds of unwanted ones a day.
     """
 

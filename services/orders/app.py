@@ -43,7 +43,6 @@ from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
-from services.orders.checkout.unpaid_budget import UnpaidBudget
 from services.orders.emails.following import NewsFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.migrations import MIGRATIONS
@@ -127,9 +126,9 @@ def create_app(
     methods = PaymentMethods(settings.providers, storefronts)
     pricing = Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
-    budget, has_emails = UnpaidBudget(store), settings.mailer is not None
+    has_emails = settings.mailer is not None
     placement = OrderPlacement(
-        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, budget, has_emails=has_emails
+        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, has_emails=has_emails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
@@ -165,7 +164,7 @@ def create_app(
     reports = ErasureReports(store, settings.users_url, settings.users_secrets)
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
-    api.add(PaymentEndpoints(store, orders, results, methods, budget, pay_within_ms), tag="Payments and refunds")
+    api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)

@@ -6,18 +6,26 @@ import re
 from typing import Any, Final
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.orders import HoldReason
 from services.contracts.states import OrderState
+from services.orders.order.order_store import OrderStore
 from services.orders.payments import old_refunds
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import EVENTS, Reservation, decode_event, decode_order, order_key
 from services.orders.records.products import STOCK, adjustments_of, on_hand_key, reserved_key, sku_in, total_key
 from services.orders.records.unpaid_counts import LONG_LINES_MAX, counts_of
+from services.orders.rules import refund_rules
+from services.orders.rules.draft import Draft
+from services.shared.store.ids import now_ms
 from services.shared.store.migrations import Conversion, Migration, Migrations
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges
+
+log = structlog.get_logger("services.orders")
 
 
 def _is_of_collected_links(record: kvstore.Record) -> bool:
@@ -95,6 +103,30 @@ async def _to_reservation(store: kvstore.Client, record: kvstore.Record) -> Conv
     return Conversion([kvstore.Put(record.key, encode(order)), *counted], alone)
 
 
+def _has_grants_or_returns(record: kvstore.Record) -> bool:
+    return b'"grants":' in record.value or b'"returns":' in record.value
+
+
+async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Until 3.0.0, the shop guessed which units an earlier refund covered. Refer open orders to staff, and accept the
+    balance of closed ones."""
+    stored = await OrderStore(store).read(decode_order(record.value).id)
+    assert stored is not None  # orders are never deleted
+    draft = Draft(stored, now_ms())
+    order, granted = draft.order, refund_rules.granted_of(draft)
+    if order.is_unmigrated:
+        raise LookupError("the refunds of the order are not migrated")
+    is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)
+    if is_open or order.owes_refund or any(line.returning for line in order.lines):
+        refund_rules.flag_if_underpaid(draft)
+    elif granted.is_underpaid and refund_rules.REFUND_INCOMPLETE not in order.attention_codes:
+        log.warning("a closed order may not be fully refunded", order=order.number)
+        refund_rules.deduct(draft, granted.unpaid())
+    if is_open and stored.has_lost_goods and any(line.open and granted.needs_decision(line) for line in order.lines):
+        draft.hold(HoldReason.LOST_AFTER_REFUND)
+    return Conversion(draft.operations(), [draft.unchanged])
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
@@ -109,5 +141,8 @@ MIGRATIONS: Final = Migrations(
     Migration(7, "open orders remember their release", EVENTS, _is_attended, _mark_released),
     Migration(8, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
     Migration(9, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
+    Migration(10, "staff review guessed refunds", b"orders/order/", _has_grants_or_returns, _review_refunds),
+    Migration(11, "delete the shop-wide count of reserved units", b"orders/unpaid/count/shop", lambda _: True, _delete),
+    Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
     report=report_damage,
 )

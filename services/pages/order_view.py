@@ -17,12 +17,15 @@ from services.contracts.orders import (
     GrantOrigin,
     HoldReason,
     OrderAction,
+    OrderBody,
     OrderPageBody,
     PaymentBody,
     PaymentFlow,
+    ShipmentBody,
     StaffOrderBody,
     is_guest,
 )
+from services.contracts.shipping import tracking_link
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.visitor.visit import Visit
 from services.pages.wording import EVENTS_FOR_STAFF, N_
@@ -53,6 +56,9 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)
+
+    def tracking_link(self, parcel: ShipmentBody) -> str:
+        return tracking_link(parcel.carrier, parcel.tracking)
 
     def is_for_customer(self, event: EventBody) -> bool:
         """Return whether the customer's history shows an event. It omits provisional grants, and hidden refunds."""
@@ -129,8 +135,11 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
 
 async def cancel_order(visit: Visit) -> None:
     body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", may_be_none=True)}
-    await visit.command(order_path(visit, "/cancel"), body)
-    visit.say(N_("The order is being cancelled."))
+    order = (await visit.command(order_path(visit, "/cancel"), body)).decoded(OrderBody)
+    if order.is_handed_over:
+        visit.say(N_("The shop is checking whether the parcel can still be stopped."))
+    else:
+        visit.say(N_("The order is being cancelled."))
 
 
 async def confirm_order(visit: Visit) -> str:

@@ -71,7 +71,7 @@ _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for e
 # The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
 _USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
 _SMALL_FORM_BYTES: Final = 8192  # parsed before admission, because the waiting page has to resubmit it
-_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 images
+_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 23 fields, and 250 images
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page

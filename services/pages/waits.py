@@ -52,7 +52,7 @@ def _waits_for_cash(order: OrderBody) -> bool:
 def in_short(order: OrderBody) -> str:
     """Return a message for a list: the first thing that the order waits for. It is empty if there is nothing."""
     if order.state is OrderState.PENDING_PAYMENT:
-        return N_("Payment")
+        return N_("Payment") if order.expires_at else N_("Shipment")
     if order.state is OrderState.CANCELLING:
         return N_("Payment release")
     if order.return_status is ReturnState.REQUESTED:
@@ -100,6 +100,14 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The payment authorisation is being released."), {}
         case Step.PROCESS_PAYMENT:
             return N_("The payment is being processed. This usually takes a moment."), {}
+        case Step.RESTOCK:
+            return N_("The payment has arrived. The order is waiting for new stock."), {}
+        case Step.SHIP if order.is_unreserved:
+            return N_("The items are not reserved until the shop has accepted the order."), {}
+        case Step.SHIP if order.is_handed_over and any(sent.state == "open" for sent in view.withdrawals):
+            return N_("The shop is checking whether the parcel can still be stopped."), {}
+        case Step.SEND_GOODS_BACK if order.quote.is_pickup:
+            return N_("If you have collected these items, please bring them back. Otherwise, no action is needed."), {}
         case Step.TRANSFER | Step.PAY if order.is_unreserved:
             return N_("The order is not paid yet, and its goods are not reserved. It is open until %(time)s."), until
         case Step.TRANSFER:

@@ -80,6 +80,9 @@ ORDER_EVENTS: Final = {
     "order.dispute_opened": N_("The payment was disputed at the bank"),
     "order.dispute_won": N_("The dispute was decided in the shop's favour"),
     "order.dispute_lost": N_("The dispute was decided in the customer's favour"),
+    "order.email_changed": N_("The email address was corrected"),
+    "order.link_revoked": N_("The order link was replaced"),
+    "order.handed_over": N_("The order was passed to the warehouse"),
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
     "order.email_confirmed": N_("The email is confirmed"),
@@ -121,6 +124,12 @@ ATTENTION: Final = {
     "refund_failed": N_("A refund has failed. Retry it, pay it in another way, or withdraw it."),
     "refund_by_hand": N_("Send the refund to the customer yourself. Then press “Mark as paid elsewhere” at the order."),
     "refund_unclear": N_("The upgrade could not tell what this order still owes. Check its refunds, and correct them."),
+    "refund_incomplete": N_("Cancelled or returned items may not be fully refunded. Refund any remainder first."),
+    "lost_after_refund": N_("The missing items may already be refunded. Cancel them, or release the hold to reship."),
+    "unreserved": N_("This cash on delivery order exceeds the reservation limit. Accept it, or cancel it."),
+    "paid_without_stock": N_("The transfer arrived while the items were sold out. Mark it as paid, or refund it."),
+    "pickup_withdrawn": N_("The customer has withdrawn. If the items were never collected, receive the return now."),
+    "replacement_failed": N_("A free replacement did not arrive. Send another one, or refund the items."),
     "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
     "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
     "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
@@ -153,10 +162,7 @@ OWNER_EMAILS: Final = {
     "alarms": N_("Alerts about the whole shop"),
 }
 ALERTS: Final = {
-    "unpaid_orders": N_(
-        "Unpaid orders kept a customer from buying, or there were so many that some expired early. Cancel those that"
-        " look fake."
-    ),
+    "unpaid_orders": N_("Unpaid orders kept a customer from buying. Cancel those that look fake."),
     "damaged_record": N_(
         "A stored record is damaged, so a list, an export or a figure may lack it. The service's log names the record."
     ),
@@ -352,7 +358,6 @@ REFUSALS: Final = {
     "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
     "too_many_lines": N_("Your cart is full. Please check out or remove an item."),
     "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
-    "unpaid_budget": N_("Cash on delivery is not available for so many goods now. Pay in advance, or order less."),
     "email_not_verified": N_(
         "To use this payment method, verify your email address in your account settings and order with that address."
     ),
@@ -372,6 +377,9 @@ REFUSALS: Final = {
     "total_too_large": LINE_PROBLEMS["total_too_large"],
     "cart_empty": N_("Your cart is empty."),
     "too_many_carts": N_("You have too many carts. Order one of them first."),
+    "refund_amount_required": N_("An earlier refund may cover these items. Enter the amount to refund now."),
+    "invalid_tracking_file": N_("Upload a CSV file with a column named “Tracking number” and 1 to 1,000 rows."),
+    "nothing_selected": N_("Select at least one order."),
     "refund_outstanding": N_("The shop still owes an earlier refund. Pay that one, or confirm that this is another."),
     "too_many_pages": N_("The shop cannot have more pages. Remove one first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
@@ -426,6 +434,7 @@ _FIELD_ERRORS: Final = {
     "invalid_region": N_("Enter a valid region for this country."),
     "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
     "too_many_variants": N_("A product can have at most 250 variants."),
+    "count_and_delta": N_("Enter either a quantity to add or a count, not both."),
     "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add units to each."),
     "other_digits": N_("This currency has another number of decimals. Type one price for all variants."),
 }

@@ -14,12 +14,12 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
-from services.contracts.orders import RefundLine
+from services.contracts.orders import LineItem, RefundLine
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import Alarm, recent_alerts
-from services.orders.records.orders import order_key, part_key
-from services.orders.rules import refund_rules
+from services.orders.records.orders import decode_order, order_key, part_key
+from services.orders.rules import fulfilment_rules, refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.store import migrations
 from services.shared.store.migrations import Conversion, Migration, Migrations, Position
@@ -165,7 +165,7 @@ async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_pro
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
         counts = [(one.key, one.value) async for one in store.scan(prefix=b"orders/") if b"/count/" in one.key]
-        assert counts == [(b"orders/unpaid/count/product/mug", b"4"), (b"orders/unpaid/count/shop", b"4")]
+        assert counts == [(b"orders/unpaid/count/product/mug", b"4")]
     await paid.did(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
     assert await paid.stock_of("mug") == (2, 8, 0)
     assert not (await audit(store)).violations
@@ -249,10 +249,10 @@ async def money_of(store: kvstore.Client, order: dict[str, Any]) -> tuple[int, i
 async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: PaidShop) -> None:
     store, order = paid.shop.store, await charged_back_in_1_0_0(paid)
     for _ in range(2):
+        await store.delete(MIGRATIONS.position_key)
         await asyncio.gather(*(MIGRATIONS.run(as_program(store, name)) for name in ("orders", "worker")))
         assert await money_of(store, order) == (0, 2000, 500)
         assert (await audit(store, paid.books)).violations == []
-        await store.delete(MIGRATIONS.position_key)
     paid.start_patient_worker()
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     assert (await paid.becomes(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
@@ -309,6 +309,30 @@ async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
     assert found is not None
     assert (found.order.outstanding, found.order.attention_codes) == (owed, (code,))
     assert (found.order.refunds, found.order.refunded) == (2, 1250)
+    assert (await audit(store)).violations == []
+
+
+async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed(paid: PaidShop) -> None:
+    def underpay(shipped: int, returning: int, draft: Draft) -> None:
+        fulfilment_rules.ship(draft, (LineItem("cup", shipped),), "", "")
+        fulfilment_rules.request_return(draft, (LineItem("cup", returning),), "")
+        fulfilment_rules.approve_return(draft, 1, "")
+        fulfilment_rules.receive_return(draft, 1, (LineItem("cup", 1),), (), 0, "")
+        draft.set_lines([msgspec.structs.replace(draft.order.lines[0], deducted=0)])
+
+    store, expected = paid.shop.store, {}
+    for shipped, returning, code in (1, 1, "refund_incomplete"), (2, 2, "refund_incomplete"), (2, 1, ""):
+        order = await paid.placed({"cup": 2})
+        await paid.paid(order)
+        await paid.becomes(order, payment_status="paid")
+        await OrderStore(store).apply(order["id"], partial(underpay, shipped, returning))
+        expected[order["id"]] = code
+    assert [violation.code for violation in (await audit(store)).violations] == ["grant_too_small"] * 3
+    await store.put(MIGRATIONS.position_key, encode(Position(9)))
+    await MIGRATIONS.run(store)
+    orders = [decode_order(record.value) async for record in store.scan(prefix=b"orders/order/")]
+    assert {order.id: order.needs_attention for order in orders} == expected
+    assert not any(order.grants for order in orders)
     assert (await audit(store)).violations == []
 
 

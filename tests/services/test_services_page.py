@@ -9,6 +9,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator, Iterator
+from importlib import import_module
 from pathlib import Path
 
 import aiohttp
@@ -120,7 +121,7 @@ def _reason_codes() -> Iterator[str]:
                 if isinstance(first, ast.Constant):
                     yield str(first.value)
                 elif isinstance(first, ast.Name) and first.id.isupper():
-                    yield _constant(tree, first.id)
+                    yield getattr(import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)), first.id)
     # These are passed on under other names.
     yield from (
         payment_jobs.VOID_REFUSED,
@@ -135,15 +136,6 @@ def _reason_codes() -> Iterator[str]:
         Worker.UNREADABLE,
         *HoldReason,
     )
-
-
-def _constant(tree: ast.Module, name: str) -> str:
-    """Return the value of a constant that the module itself defines."""
-    for node in tree.body:
-        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name) and node.target.id == name:
-            assert isinstance(node.value, ast.Constant)
-            return str(node.value.value)
-    raise AssertionError(f"{name} is not a constant of its module")
 
 
 # --- modules that a deployment can add --------------------------------------------------------------------------------

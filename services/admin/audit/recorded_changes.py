@@ -39,6 +39,7 @@ ADMINS_DECISION: Final = declare(
 _DECISIONS: Final = (
     "mark_paid", "accept_late_transfer", "refund_order", "pay_grant", "withdraw_grant", "mark_refund_failed",
     "cancel_lines", "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
+    "send_replacement",
     "settle_refund_outside",  # until 2.0.0
 )  # fmt: skip
 

@@ -45,6 +45,7 @@ RemarkCode = Literal[
     "summary_kept",
     "no_tax_rate",  # only in reports of 1.0.0
     "stock_kept",
+    "count_too_low",
     "no_stock",
     "negative_stock",
     "shared_stock",
@@ -97,6 +98,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "summary_kept": "The description stays. To change the short description, give the long one as well.",
     "no_tax_rate": "The shop has no rate for this tax class.",
     "stock_kept": "Orders or staff have changed the stock meanwhile. It stays at this number.",
+    "count_too_low": "Open orders need more units than were counted. Enter this count on the product's page.",
     "no_stock": "The stock is counted, but the file has no column for it. A new variant is sold out at first.",
     "negative_stock": "The stock is below 0, and becomes 0.",
     "shared_stock": "The variations share this stock. It is divided among them.",

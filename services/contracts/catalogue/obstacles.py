@@ -15,6 +15,7 @@ ObstacleCode = Literal[
     "no_payment",
     "no_tax_rate",
     "standard_rate",
+    "untaxed",
 ]
 OF_SHIPPING: Final = frozenset({"no_shipping_currency", "too_heavy", "below_least_price"})
 OF_TAX: Final = frozenset({"no_tax_rate", "standard_rate"})
@@ -28,24 +29,27 @@ OBSTACLES: Final[dict[ObstacleCode, str]] = {
     "no_payment": "No payment method accepts their price or currency. Offer bank transfer as well.",
     "no_tax_rate": "Nobody can order them to this country, because it has no rate for their tax class. Add one.",
     "standard_rate": "They are sold with the standard tax rate, because their tax class has no rate here. Add one.",
+    "untaxed": "They are sold without VAT. If that is wrong, change their tax class, or “Variant Taxable” in the file.",
 }
 
 
 class Obstacle(Struct):
     """A reason that applies to some `variants`, such as the one with `sku`. `value` is their tax class or their
-    currency, and `country` is where the tables lack something. Both may be empty."""
+    currency, and `country` is where the tables lack something. Both may be empty. `skus` lists the first 50 that are
+    `untaxed`."""
 
     code: ObstacleCode
     value: str
     country: str
     sku: str
     variants: int = 1
+    skus: tuple[str, ...] = ()
 
 
 class Survey(Struct):
     """Of some `variants`, a customer in the shop's own country can order one unit of those that are `buyable`. A
-    variant may have several obstacles. With `standard_rate`, or `no_tax_rate` of another country, it is buyable.
-    With `is_sample`, the shop has more variants, which were not checked."""
+    variant may have several obstacles. With `standard_rate`, `untaxed`, or `no_tax_rate` of another country, it is
+    buyable. With `is_sample`, the shop has more variants, which were not checked."""
 
     variants: int = 0
     buyable: int = 0

@@ -9,8 +9,8 @@ library that does this. When a stream ends, the client opens a new one. It sends
 first reads the events after `Last-Event-ID`, and then watches the store from the next revision. The server remembers
 nothing about a client. If the order has no event with the given id, the request is refused.
 
-**A stream ends** when its token expires, and soon after the user's session ends. `shared/http/streams.py` has the
-other reasons.
+**A stream ends** when its token expires or the order's link is revoked, and soon after the user's session ends.
+`shared/http/streams.py` has the other reasons.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.texts import open_texts
 from services.orders.rules.bodies import event_of
-from services.shared.auth.tokens import Caller, Tokens
+from services.shared.auth.tokens import Caller, Tokens, token_problem
 from services.shared.http.streams import Frames, Streams, event_frame
 from services.shared.problems import Problem
 from services.shared.store.records import encode
@@ -53,13 +53,20 @@ class EventFeed:
     async def stream(self, request: web.Request, caller: Caller, order: Order) -> web.StreamResponse:
         """Serve a stream until the client leaves or may no longer read it, or until the process stops. Raises
         `Problem`: `overloaded`, `too_many_streams`, `malformed_request`."""
-        frames = self._frames(order, _last_event_id(request))
+        frames = self._frames(caller, order, _last_event_id(request))
         may_go_on = partial(self._tokens.is_still_good, caller)
         return await self._streams.serve(request, f"users/{caller.user_id}", frames, may_go_on)
 
-    async def _frames(self, order: Order, after: int) -> Frames:
+    async def _frames(self, caller: Caller, order: Order, after: int) -> Frames:
         if after > order.events:
             raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
+        opened_at = order.events
+
+        def checked_frame(event: EventRecord) -> bytes:
+            if event.type == "order.link_revoked" and event.seq > opened_at and not caller.is_staff:
+                raise token_problem("invalid_token", "The shop has revoked this link")
+            return _frame(event)
+
         if order.is_first_paying:
             yield b"".join(map(_frame, first_events(order)[after:]))
             after, order = order.events, await self._after_first_paying(order.id)
@@ -69,7 +76,7 @@ class EventFeed:
             start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
             found = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE, level="local")
             events += [decode_event(record.value) for record in found.records]
-            yield await open_texts(self._store, b"".join(map(_frame, events)))
+            yield await open_texts(self._store, b"".join(map(checked_frame, events)))
             if not found.more:  # the length of a page does not tell: large events make it shorter
                 break
             after, events = events[-1].seq, []
@@ -78,7 +85,7 @@ class EventFeed:
         ) as new:
             async for change in new:
                 assert change.record is not None  # deletes are not watched
-                yield await open_texts(self._store, _frame(decode_event(change.record.value)))
+                yield await open_texts(self._store, checked_frame(decode_event(change.record.value)))
 
     async def _after_first_paying(self, order_id: int) -> Order:
         """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 import kvstore
 from services.contracts.order_inputs import LineItemInput
@@ -20,6 +20,7 @@ from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
 from services.orders.records.restores import read_restore
 from services.orders.rules import fulfilment_rules
+from services.orders.rules.actions import to_pack
 from services.orders.rules.bodies import order_body, part_body, visible
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, get, post
@@ -32,6 +33,14 @@ from services.shared.store.audit_log import Change
 from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode, revision_of
+
+_RESTORED: Final = "The shop was restored from a backup: an admin has to confirm that first"
+
+
+class HandoverBody(Struct, frozen=True):
+    """The units to pack."""
+
+    lines: tuple[LineItem, ...]
 
 
 class TrackingInput(RequestBody, frozen=True):
@@ -50,6 +59,14 @@ class ShipmentInput(TrackingInput, frozen=True):
 
     lines: LineItems | None = None
     has_left: bool = False
+
+
+class ReplacementInput(TrackingInput, frozen=True, kw_only=True):
+    """The delivered units to replace, the carrier, and the carrier's tracking number."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
+    lines: LineItems
 
 
 class ReturnInput(RequestBody, frozen=True):
@@ -89,7 +106,7 @@ class ReceiptInput(RequestBody, frozen=True):
     """Returned goods that arrived. `received` are the units that arrived now; without it, all announced units
     arrived. The others can be received later. `restocked` are those of them that can be sold again; the others are
     scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the units is
-    refunded, less earlier refunds for them."""
+    refunded. It is required if staff have refunded these products before. `to_credit` refunds to store credit."""
 
     bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
 
@@ -97,6 +114,7 @@ class ReceiptInput(RequestBody, frozen=True):
     received: LineItems | None = None
     restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
     refund_amount: Annotated[int, Meta(ge=0, le=AMOUNT_MAX)] | None = None
+    to_credit: bool = False
 
 
 class FulfilmentEndpoints:
@@ -123,7 +141,7 @@ class FulfilmentEndpoints:
 
         def ship(draft: Draft) -> Shipment:
             if restore.is_open and not (body.has_left and call.caller.role is Role.ADMIN):
-                raise Problem("order_held", "The shop was restored from a backup: an admin has to confirm that first")
+                raise Problem("order_held", _RESTORED)
             rest = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
             items = rest if body.lines is None else line_items(draft, body.lines)
             if not items:
@@ -131,6 +149,54 @@ class FulfilmentEndpoints:
             return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "", restore.is_open)
 
         return await self._orders.change(call.command, call.caller, id, ship)
+
+    @post(
+        "/v1/orders/{id}/hand-over",
+        {200: HandoverBody},
+        access=Access.STAFF,
+        scope=Scope.SHIP_ORDERS,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state",),
+    )
+    async def hand_over_order(self, call: Call, id: Id) -> Response:
+        """Record that the warehouse has an order
+
+        Call this before packing. Afterwards, a customer's cancellation or withdrawal waits for staff, because the
+        parcel may have left. Packing slips and the shipping export record the same.
+        """
+        restore = await read_restore(self._store)
+
+        def hand_over(draft: Draft) -> Response:
+            if not (lines := to_pack(draft.before, draft.now_ms, restore)):
+                raise Problem("order_state", "Nothing of this order can be shipped now: do not pack it")
+            fulfilment_rules.hand_over(draft)
+            return Response(200, encode(HandoverBody(lines)))
+
+        return await self._orders.change(call.command, call.caller, id, hand_over)
+
+    @post(
+        "/v1/orders/{id}/replacements",
+        {201: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "not_in_order", "order_held", "no_delivery_address", "insufficient_stock"),
+    )
+    async def send_replacement(self, call: Call, id: Id, body: ReplacementInput) -> Response:
+        """Send a free replacement for delivered units
+
+        It is taken from the stock on hand. The order's lines, money and invoice do not change.
+        """
+        restore = await read_restore(self._store)
+
+        def send(draft: Draft) -> Shipment:
+            if restore.is_open:
+                raise Problem("order_held", _RESTORED)
+            items = line_items(draft, body.lines)
+            return fulfilment_rules.send_replacement(draft, items, body.carrier or "", body.tracking or "")
+
+        return await self._orders.change(call.command, call.caller, id, send)
 
     @post(
         "/v1/orders/{id}/hold",
@@ -153,12 +219,13 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state",),
+        problems=("order_state", "insufficient_stock"),
     )
     async def release_order(self, call: Call, id: Id) -> Response:
         """Release an order that is on hold
 
-        This ends the hold for all its reasons. Only admins may release their own order.
+        This ends the hold for all its reasons. Only admins may release their own order. Unreserved cash on delivery
+        takes its goods now. If they are gone, nothing changes.
         """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.release)
 
@@ -356,7 +423,15 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
+        problems=(
+            "order_state",
+            "not_in_order",
+            "amount_too_large",
+            "too_many_refunds",
+            "refund_amount_required",
+            "customer_erased",
+            "payment_method_unavailable",
+        ),
     )
     async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Response:
         """Receive returned goods, and refund them
@@ -368,7 +443,7 @@ class FulfilmentEndpoints:
             arrived = None if body.received is None else line_items(draft, body.received)
             restocked = line_items(draft, body.restocked)
             return fulfilment_rules.receive_return(
-                draft, number, arrived, restocked, body.refund_amount, body.note or ""
+                draft, number, arrived, restocked, body.refund_amount, body.note or "", to_credit=body.to_credit
             )
 
         return await self._orders.change(call.command, call.caller, id, receive)

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.carts import QuoteProblem
-from services.contracts.email_addresses import mailbox_of
+from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email, inbox_of, mailbox_of
 from services.contracts.metadata import Metadata
 from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import (
@@ -49,6 +49,7 @@ from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.providers.methods import PaymentMethods
+from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.damage import readable
 from services.orders.records.invoices import Buyer
 from services.orders.records.orders import (
@@ -69,7 +70,7 @@ from services.orders.records.orders import (
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore
 from services.orders.records.texts import open_texts
-from services.orders.rules import cancellation_rules, fulfilment_rules
+from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
 from services.orders.rules.actions import overview_of
 from services.orders.rules.bodies import contact_body, event_of, order_body, order_of, paid_body
 from services.orders.rules.draft import Draft, FullOrder
@@ -97,7 +98,7 @@ _decode_body = Decoder(OrderBody).decode
 _OF_PLACING: Final = (
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
-    "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value", "unpaid_budget",
+    "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
     "email_not_verified", *QuoteProblem,
 )  # fmt: skip
 
@@ -117,6 +118,12 @@ class MetadataBody(RequestBody, frozen=True):
     metadata: Metadata
 
 
+class OrderEmailInput(RequestBody, frozen=True):
+    """The guest's correct email address."""
+
+    email: Annotated[str, Meta(max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
+
+
 class WriteOffInput(RequestBody, frozen=True):
     """Why the cash will not come. The customer sees it."""
 
@@ -125,13 +132,14 @@ class WriteOffInput(RequestBody, frozen=True):
 
 class CancelLinesInput(RequestBody, frozen=True):
     """The units to cancel, and why. `restocked` are those of them that can be sold again; the others are written
-    off."""
+    off. `refund_amount` replaces their price. After a lost parcel, it is required if staff have refunded the line."""
 
     bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
 
     lines: LineItems
     reason: Text
     restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
+    refund_amount: Annotated[int, Meta(ge=0, le=AMOUNT_MAX)] | None = None
 
 
 def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem, ...]:
@@ -230,7 +238,8 @@ class OrderEndpoints:
             found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
             shown = paid_body(placed, found[0]) if found is not None and not response.is_repeated else None
             if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
-                shown = order_body(decode_order(record.value))
+                order = decode_order(record.value)
+                shown = None if order.withdrawn_links else order_body(order)  # a replay must not bypass a revocation
         except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
             return response
         return replace(response, body=shown or response.body)
@@ -342,7 +351,7 @@ class OrderEndpoints:
 
     @post(
         "/v1/orders/{id}/cancel",
-        {200: OrderBody},
+        {200: OrderBody, 202: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OFFERED,
@@ -354,22 +363,30 @@ class OrderEndpoints:
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
         `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
 
+        If the order `is_handed_over`, a customer gets 202: the request is recorded as an open withdrawal, and staff
+        check whether the parcel can be stopped.
+
         Staff have to send `If-Match` to cancel the order of somebody else. Then its coupon can be used again.
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
         is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).doubts(id)
 
-        def cancel(draft: Draft) -> None:
+        def cancel(draft: Draft) -> Response | None:
             if is_in_doubt:  # the parcel may have left, and the customer would have both the goods and the money
                 raise Problem("order_in_doubt", "Try again later, or ask the shop to cancel it")
-            if body.if_unpaid and not draft.order.is_unpaid:
-                raise Problem("order_state", "This order is no longer unpaid: open it, and decide again")
+            order = draft.order
+            if body.if_unpaid and (not order.is_unpaid or order.waits_for_stock or order.is_handed_over):
+                raise Problem("order_state", "This order is paid or being packed: open it, and decide again")
             if draft.order.user_id != call.caller.user_id:
                 if not body.if_unpaid:
                     require_match(call.request)
                 draft.set(is_cancelled_by_shop=True)
+            elif order.is_handed_over and draft.allows(partial(cancellation_rules.cancel, reason="")):
+                withdrawal_rules.declare(draft, "", (), needs_staff=True, reason=body.reason or "")
+                return Response(202, order_body(draft.order))
             cancellation_rules.cancel(draft, body.reason or "", line_items(draft, body.written_off))
+            return None
 
         return await self._orders.change(call.command, call.caller, id, cancel)
 
@@ -379,7 +396,7 @@ class OrderEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "not_in_order", "too_many_refunds"),
+        problems=("order_state", "not_in_order", "too_many_refunds", "refund_amount_required", "amount_too_large"),
     )
     async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Response:
         """Cancel lines of an order, or parts of them
@@ -389,7 +406,9 @@ class OrderEndpoints:
 
         def cancel(draft: Draft) -> None:
             restocked = line_items(draft, body.restocked)
-            cancellation_rules.cancel_lines(draft, line_items(draft, body.lines), body.reason, restocked)
+            cancellation_rules.cancel_lines(
+                draft, line_items(draft, body.lines), body.reason, restocked, body.refund_amount
+            )
 
         return await self._orders.change(call.command, call.caller, id, cancel)
 
@@ -421,13 +440,38 @@ class OrderEndpoints:
 
         All tokens of the order stop working. The guest gets a new link by email.
         """
+        return await self._orders.change(call.command, call.caller, id, contact_rules.revoke_link)
 
-        def withdraw(draft: Draft) -> None:
-            if not is_guest(draft.order.user_id):
-                raise Problem("order_state", "This order belongs to an account, and has no link")
-            draft.set(withdrawn_links=max(draft.now_ms, draft.order.withdrawn_links + 1))
+    @post(
+        "/v1/orders/{id}/email",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "unusable_value"),
+    )
+    async def correct_email(self, call: Call, id: Id, body: OrderEmailInput) -> Response:
+        """Correct the email address of a guest's order
 
-        return await self._orders.change(call.command, call.caller, id, withdraw)
+        This revokes the old link, and sends the confirmation and a new link to the new address, which is unverified.
+        Holds stay. A blocked address cannot be corrected, and a blocked new address puts the order on hold.
+        """
+        email, (read, before) = checked_email(body.email), await self._read_contact(id)
+        after = before and replace(before, email=email)
+        stored = await self._personal.encode(after, SHOP) if after else b""
+        keys = [await block_keys(self._store, contact) for contact in (before, after)]
+        was_blocked, is_blocked = [any(await self._store.get_many(group)) for group in keys]
+        is_own = any(contact and call.caller.has_mailbox(inbox_of(contact.email)) for contact in (before, after))
+
+        def correct(draft: Draft) -> None:
+            if is_own and call.caller.role is not Role.ADMIN:
+                raise Problem("forbidden", "This is your own email address: ask an admin or a colleague to do this")
+            if was_blocked:
+                raise Problem("order_state", "This email address is blocked: an admin has to unblock it first")
+            draft.check_contact(read)
+            contact_rules.correct_email(draft, stored, is_blocked=is_blocked)
+
+        return await self._orders.change(call.command, call.caller, id, correct)
 
     @post(
         "/v1/orders/{id}/metadata",
@@ -476,12 +520,13 @@ class OrderEndpoints:
         """
         address = asdict(checked_address(body))
         await self._keep_buyer(call, id)
-        before = await read_ship_to(self._store, id)  # its contact and billing address stay, and never change
+        read, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
         stored, buyer = [await self._personal.encode(one, SHOP) for one in (ship_to, Buyer.of(ship_to))]
 
         def change(draft: Draft) -> Response:
-            fulfilment_rules.change_address(draft, stored)
+            draft.check_contact(read)
+            fulfilment_rules.change_address(draft, stored, is_staff=call.caller.is_staff)
             draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
@@ -530,6 +575,11 @@ class OrderEndpoints:
             await self._reports.send([id])
         return response
 
+    async def _read_contact(self, order_id: int) -> tuple[bytes, ShipTo | None]:
+        """Return an order's `ShipTo` as it is stored, and decrypted."""
+        record = await self._store.get(address_key(order_id))
+        return (record.value, await self._personal.decode(ShipTo, record.value)) if record else (b"", None)
+
     async def _keep_buyer(self, call: Call, order_id: int) -> None:
         if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
             await keep_buyer(self._store, order_id)
@@ -558,7 +608,8 @@ class OrderEndpoints:
         """Mark an order as attended
 
         This clears all attention codes of the order, also one that was added a moment ago. A hold stays until the order
-        is released, and `refund_by_hand` until the refund is marked as paid.
+        is released, and `refund_by_hand` until the refund is marked as paid. `refund_incomplete` and
+        `paid_without_stock` can only be cleared by name.
         """
         return await self._orders.change(call.command, call.caller, id, attend)
 
@@ -620,7 +671,7 @@ class OrderEndpoints:
         record = await self._store.get(order_key(order_id), level=level)
         order = decode_order(record.value) if record is not None else None
         # The response must not tell whether another user has an order with this id.
-        if record is None or order is None or not may_see(call.caller, order.user_id):
+        if record is None or order is None or not may_see(call.caller, order):
             raise no_order()
         return order, record.mod_revision
 

@@ -38,7 +38,7 @@ from services.contracts.orders import (
     RefundLine,
 )
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.checkout.unpaid_budget import UnpaidBudget, reservation_for
+from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
@@ -101,6 +101,12 @@ class PaidInput(RequestBody, frozen=True):
 
     amount: Amount
     reference: Text
+
+
+class MarkPaidInput(PaidInput, frozen=True):
+    """Money that has arrived, and what to do if the order is unreserved and its goods are gone."""
+
+    if_sold_out: payment_rules.IfSoldOut = "reject"
 
 
 class RefundLineInput(RequestBody, frozen=True):
@@ -171,11 +177,9 @@ class PaymentEndpoints:
         orders: OrderStore,
         results: PaymentResults,
         methods: PaymentMethods,
-        budget: UnpaidBudget,
         pay_within_ms: int,
     ) -> None:
         self._store = store
-        self._budget = budget
         self._pay_within_ms = pay_within_ms
         self._personal = personal_data(store, Service.ORDERS)
         self._methods = methods
@@ -202,7 +206,6 @@ class PaymentEndpoints:
             "payment_in_progress",
             "too_many_payments",
             "too_many_declines",
-            "unpaid_budget",
             "insufficient_stock",
             "email_not_verified",
             "payment_needs_account",
@@ -255,10 +258,9 @@ class PaymentEndpoints:
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
             with suppress(DoesNotFit):
-                limits = await self._budget.limits(order, flow, is_held=not order.is_unreserved)
+                limits = await reservation_limits(self._store, order, flow)
                 return await self._orders.change(call.command, call.caller, id, pay, limits)
-            limits = await self._budget.limits(order, flow, may_fit=False, is_held=not order.is_unreserved)
-            return await self._orders.change(call.command, call.caller, id, pay, limits)
+            return await self._orders.change(call.command, call.caller, id, pay, None)
 
         def key_of(created: Response) -> bytes:
             return part_key("payment", id, int(created.location.rpartition("/")[2]))
@@ -279,7 +281,8 @@ class PaymentEndpoints:
         Until then, the order cannot be paid by cash on delivery, and gets fewer emails. This is not
         needed if the contact is the verified email of the customer's account. Staff need no `code`.
         """
-        is_right = hmac.compare_digest(body.code.encode(), (await confirmation_code(self._personal, id)).encode())
+        code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
+        is_right = hmac.compare_digest(body.code.encode(), code.encode())
         if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
             raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
         return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
@@ -304,12 +307,12 @@ class PaymentEndpoints:
 
         def is_enough(payment: Payment, revision: int) -> bool:
             is_open = payment.state in AT_THE_PROVIDER or client_has(request, etag(revision))
-            return not (is_open and may_see(caller, payment.user_id))
+            return not (is_open and may_see(caller, payment))
 
         found = await self._results.wait(
             request, caller.user_id, part_key("payment", id, attempt), query.wait, is_enough
         )
-        if found is None or not may_see(caller, found[0].user_id):
+        if found is None or not may_see(caller, found[0]):
             raise Problem("not_found", "There is no such payment, or you may not read it")
         return tagged_response(request, encode(part_body(visible(found[0], is_staff=caller.is_staff))), found[1])
 
@@ -348,21 +351,24 @@ class PaymentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "amount_not_due"),
+        problems=("order_state", "amount_not_due", "insufficient_stock"),
     )
-    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Response:
+    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: MarkPaidInput) -> Response:
         """Mark a bank transfer or cash on delivery as paid
 
         The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
         the rest. Then mark the amount that is due.
 
-        An unreserved order takes its goods and its coupon now. If they are gone, it is cancelled, and refunded.
+        An unreserved order takes its goods and its coupon now. If they are gone, the response is 409, unless
+        `if_sold_out` is set: `refund` cancels the order, and `wait` flags it and stops its expiry until it is paid.
 
         If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets
         an open grant, which staff have to pay.
         """
         rule = payment_rules.mark_paid
-        return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)
+        return await self._orders.change(
+            call.command, call.caller, id, rule, attempt, body.amount, body.reference, body.if_sold_out
+        )
 
     @post(
         "/v1/orders/{id}/payments/{attempt}/accept-late",

@@ -117,8 +117,8 @@ class BudgetInput(RequestBody, frozen=True):
     """The fields of `Budget`."""
 
     stock_percent: Annotated[int, Meta(ge=1, le=100, examples=[25])]
-    orders: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[1000])]
     emails_per_hour: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[50])]
+    orders: Annotated[int, Meta(ge=1, le=1_000_000_000)] = Budget().orders
 
 
 class TextInput(RequestBody, frozen=True):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import Meta
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody, WaitsFor
@@ -16,12 +17,13 @@ from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
-from services.orders.records.restores import read_restore
-from services.orders.rules.actions import packing_slip_of
-from services.orders.rules.draft import FullOrder
+from services.orders.records.restores import Restore, read_restore
+from services.orders.rules import fulfilment_rules
+from services.orders.rules.actions import packing_slip_of, to_pack
+from services.orders.rules.draft import Draft, FullOrder
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
-from services.orders.staff.shipping_export import csv_file, parcel_rows
+from services.orders.staff.shipping_export import csv_file, for_carrier, parcel_rows
 from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.api.paging import Cursor
 from services.shared.api.uploads import Media
@@ -82,11 +84,12 @@ class DeskEndpoints:
         """Read the packing slips of several orders
 
         They come in the sequence of `orders`. An id that no order has is left out, and so is a damaged order.
+        Each order with units to pack is recorded as handed over to the warehouse.
         """
         ids = list(dict.fromkeys(map(int, query.orders.split(","))))
-        found, contacts = await self._read_orders(ids), await read_contacts(self._store, ids)
-        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
         restore = await read_restore(self._store)
+        found, contacts = await self._hand_over(ids, to_pack, restore), await read_contacts(self._store, ids)
+        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
         slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
         return json_response(encode(slips))
 
@@ -96,34 +99,46 @@ class DeskEndpoints:
 
         The oldest comes first. Pickups are left out, and so are orders that are on hold, need attention, cannot be
         shipped now, or are partly shipped with cash on delivery. A file covers at most 1,000 orders. If more follow,
-        the response has the header `Next-Cursor`: send it as `starting_after`. The audit log gets the customers. No
-        order changes.
+        the response has the header `Next-Cursor`: send it as `starting_after`. The audit log gets the customers.
+        The exported orders are recorded as handed over to the warehouse.
         """
         rows: list[list[str]] = []
-        cursor = query.starting_after
+        cursor, restore = query.starting_after, await read_restore(self._store)
         for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
             wanted = StaffQuery(waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor)
             page = await self._search.with_contacts(wanted, call.staff)
             if not page.is_complete:
                 raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
-            contacts = {one.order.id: one.contact for one in page.data if one.contact and not one.attention_codes}
-            rows += await parcel_rows(self._store, await self._read_orders(contacts), contacts)
+            orders = await self._hand_over((listed.order.id for listed in page.data), for_carrier, restore)
+            rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break
         headers = {NEXT_CURSOR: cursor} if cursor else {}
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
 
-    async def _read_orders(self, ids: Iterable[int]) -> list[FullOrder]:
-        """Return those of these orders that exist and are not damaged."""
+    async def _hand_over(
+        self, ids: Iterable[int], goods_of: Callable[[FullOrder, int, Restore], object], restore: Restore
+    ) -> list[FullOrder]:
+        """Record the handover of each order for which `goods_of` returns units. Return all orders that exist and are
+        not damaged, as they were at that moment. Raises `Problem` `contended`."""
+        orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
 
-        async def read(order_id: int) -> FullOrder | None:
+        def decide(draft: Draft) -> None:
+            if goods_of(draft.before, draft.now_ms, restore):
+                fulfilment_rules.hand_over(draft)
+            orders[draft.order.id] = replace(draft.before, order=draft.order)
+
+        async def record(order_id: int) -> None:
             try:
-                return await self._orders.read(order_id)
+                await self._orders.apply(order_id, decide)
+            except kvstore.Again:
+                raise Problem("contended", "An order kept changing: try again") from None
             except DAMAGED:
+                orders[order_id] = None
                 await report_damage(self._store, order_key(order_id))
-                return None
 
-        return [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
+        await asyncio.gather(*map(record, orders))
+        return [order for order in orders.values() if order is not None]
 
 
 class NoteEndpoints:

@@ -119,7 +119,7 @@ class WithdrawalEndpoints:
         """Withdraw from the contract of your order
 
         Unshipped units are cancelled and refunded, and the return of shipped ones is approved. If staff have to decide,
-        the withdrawal is `open`. A repetition returns the earlier withdrawal.
+        the withdrawal is `open`.
         """
         shop, needs_staff = await self._known.recent(), await self._needs_staff(call, id)
 
@@ -138,7 +138,7 @@ class WithdrawalEndpoints:
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OFFERED,
-        problems=("order_state", "not_in_order", "too_many_refunds"),
+        problems=("order_state", "not_in_order", "too_many_refunds", "refund_amount_required"),
     )
     async def apply_withdrawal(self, call: Call, id: Id, number: Number, body: WithdrawnLinesInput) -> Response:
         """Apply a withdrawal
@@ -203,6 +203,6 @@ class WithdrawalEndpoints:
 
     async def _change(self, call: Call, order_id: int, rule: Callable[[Draft], Withdrawal]) -> Response:
         def change(draft: Draft) -> Response:
-            return Response(200, encode(withdrawal_body(rule(draft), draft.order)))
+            return Response(200, encode(withdrawal_body(rule(draft), draft.order, is_staff=call.caller.is_staff)))
 
         return await self._orders.change(call.command, call.caller, order_id, change)

@@ -59,7 +59,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
-from services.orders.checkout.unpaid_budget import UnpaidBudget, reservation_for
+from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
@@ -196,7 +196,6 @@ class OrderPlacement:
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
-        budget: UnpaidBudget,
         *,
         has_emails: bool = False,
     ) -> None:
@@ -209,7 +208,6 @@ class OrderPlacement:
         self._limits = limits
         self._methods = methods
         self._has_emails = has_emails
-        self._budget = budget
         self._customer_limits = CustomerLimits(store, methods)
         self._ids = Ids()
 
@@ -219,7 +217,7 @@ class OrderPlacement:
         """Place an order. `caller` is None for a guest.
 
         Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
-        `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`, `unpaid_budget`,
+        `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
         if (given.lines is UNSET) is (given.cart_id is UNSET):
@@ -267,7 +265,7 @@ class OrderPlacement:
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
                 unchanged.append(await self._customer_limits.check(order, limited))
             flow = None if payment is None else payment.flow
-            limits = await self._budget.limits(order, flow, may_fit=may_fit) if order.total else {}
+            limits = await reservation_limits(self._store, order, flow) if may_fit else None
             wanted = order.units
             if limits is None:
                 order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)

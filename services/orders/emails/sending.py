@@ -34,7 +34,7 @@ from services.orders.emails.budget import HOUR_MS, EmailBudget, is_counted
 from services.orders.emails.following import BATCH
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import KnownPapers
-from services.orders.emails.template_values import CONFIRMATIONS, OWNER_SUMMARY, values_of
+from services.orders.emails.template_values import OWNER_SUMMARY, values_of
 from services.orders.order.contacts import confirmation_code, link_number, signed_token
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
@@ -43,7 +43,7 @@ from services.orders.records.restores import PAUSE_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import open_text
 from services.orders.rules.draft import full_order
-from services.orders.rules.notifications import Notice, OrderEmail, is_outdated
+from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import OUR_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
@@ -201,7 +201,7 @@ class OrderEmails:
         if is_guest(order.user_id):
             query["token"] = await signed_token(self._personal, order.id, order.user_id, order.withdrawn_links)
         if order.is_unpaid and not order.is_proved:
-            query["confirm"] = await confirmation_code(self._personal, order.id)
+            query["confirm"] = await confirmation_code(self._personal, order)
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 

@@ -8,7 +8,6 @@ from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
-from urllib.parse import quote
 
 from babel import Locale, UnknownLocaleError, dates, numbers
 
@@ -16,29 +15,18 @@ from services.contracts.addresses import PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
 from services.contracts.prices import PriceMode, rate_text
+from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.seller import Papers
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
-from services.orders.rules.notifications import Notice, OrderEmail
+from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail
 from services.shared.time_zone import shop_zone
 
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
-# Each of these may be the customer's first email of an order. They have the address, the seller and the terms.
-CONFIRMATIONS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAID)
-
-# By the first word of the carrier's name, in lower case.
-_TRACKING: Final = {
-    "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
-    "dpd": "https://tracking.dpd.de/status/en_US/parcel/",
-    "fedex": "https://www.fedex.com/fedextrack/?trknbr=",
-    "gls": "https://gls-group.eu/EU/en/parcel-tracking?match=",
-    "royal": "https://www.royalmail.com/track-your-item#/tracking-results/",
-    "ups": "https://www.ups.com/track?tracknum=",
-    "usps": "https://tools.usps.com/go/TrackConfirmAction?tLabels=",
-}
+_LINK: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")  # IDNA has four dots
 
 _OF_ORDER: Final = {
     "number": "1234",
@@ -65,7 +53,10 @@ _MESSAGE: Final = "We are sorry."
 _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # The values of each template, to try it.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
-    OrderEmail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
+    OrderEmail.RECEIVED: {
+        **_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY,
+        "is_unreserved": False,
+    },
     OrderEmail.PAYMENT_DUE: {
         **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
     },
@@ -143,7 +134,9 @@ def values_of(
     }
     if kind in CONFIRMATIONS:
         # Otherwise a stranger could send any text to any mailbox, at no cost.
-        values["address"] = _lines(ship_to, language) if kind is OrderEmail.PAID or order.is_proved else []
+        address = _lines(ship_to, language)
+        is_harmless = kind is OrderEmail.PAID and not any(map(_LINK.search, address))
+        values["address"] = address if order.is_proved or is_harmless else []
         values["has_terms"] = bool(papers.attachments)
     if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
         seller = papers.invoicing.seller if papers.invoicing else None
@@ -159,24 +152,31 @@ def values_of(
     match kind:
         case OrderEmail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
+            values["is_unreserved"] = order.is_unreserved
             values["needs_confirmation"] = False  # templates that were written for 2.0.0 still use it
         case OrderEmail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
             values["is_unreserved"] = order.is_unreserved
         case OrderEmail.SHIPPED:
             parcel = found.shipments[number]
-            values |= {"parcel": goods(parcel.lines), "carrier": parcel.carrier, "tracking": parcel.tracking}
+            values |= {
+                "parcel": goods(parcel.lines or parcel.replacements),
+                "carrier": parcel.carrier,
+                "tracking": parcel.tracking,
+            }
             values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
         case OrderEmail.PARCEL_FAILED:
             parcel = found.shipments[number]
-            values["goods"] = goods(parcel.missing if notice.detail else parcel.goods)
+            values["goods"] = goods(parcel.missing if notice.detail else parcel.goods or parcel.replacements)
             values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
         case OrderEmail.LINES_CANCELLED:
             values["goods"] = goods(LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
         case OrderEmail.CANCELLED:
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
-            has_money_come = any(one.authorised for one in found.payments.values())
+            has_money_come = any(
+                one.authorised and one.flow is not PaymentFlow.ON_DELIVERY for one in found.payments.values()
+            )
             values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and has_money_come
         case OrderEmail.EXPIRED:
             values["has_paid"] = order.captured > 0
@@ -188,7 +188,7 @@ def values_of(
         case OrderEmail.WITHDRAWAL:
             sent = order.withdrawals[number - 1]
             # Order numbers can be guessed, so a sender who knows nothing else must not write to the customer.
-            is_trusted = (order.is_proved or found.was_authorised) and sent.source is not WithdrawalSource.NUMBER
+            is_trusted = order.is_proved and sent.source is not WithdrawalSource.NUMBER
             values |= {name: getattr(sent, name) if is_trusted else "" for name in ("name", "email", "items")}
             values |= {"goods": goods(withdrawal_body(sent, order).lines), "received_at": moment(sent.received_ms)}
             values |= {"is_partial": bool(sent.items), "is_unconfirmed": sent.state is WithdrawalState.UNCONFIRMED}
@@ -214,15 +214,6 @@ def _deadline(moment: datetime, locale: Locale) -> str:
 
 def _lines(address: PostalAddress, language: str) -> list[str]:
     return address_lines(address, _country(address.country, language), is_latin=not language.startswith("zh"))
-
-
-def tracking_link(carrier: str, tracking: str) -> str:
-    """Return the address of the carrier's page for a parcel, or an empty text if it is not known. For any carrier,
-    staff may give that address as the tracking number."""
-    if re.fullmatch(r"https://\S+", tracking):
-        return tracking
-    start = _TRACKING.get(carrier.strip().casefold().partition(" ")[0])
-    return start + quote("".join(tracking.split()), safe="") if start and tracking else ""
 
 
 @lru_cache(4096)  # Babel needs 0.1 ms, and most orders have the same prices

@@ -85,6 +85,7 @@ def document_of(
         cause.edition,
         sold_on,
         delivered_on,
+        is_printed_negative=cause.kind is DocumentKind.CANCELLATION,
     )
 
 

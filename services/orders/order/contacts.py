@@ -66,9 +66,10 @@ def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
     return contact is None or not contact.email or caller.has_mailbox(inbox_of(contact.email))
 
 
-async def confirmation_code(personal: PersonalData, order_id: int) -> str:
+async def confirmation_code(personal: PersonalData, order: Order) -> str:
     """Return the code with which a customer verifies the email address of an order. Only an email may have it."""
-    return await personal.pseudonym(f"order confirmation {order_id}")
+    suffix = f" {order.email_changes}" if order.email_changes else ""
+    return await personal.pseudonym(f"order confirmation {order.id}{suffix}")
 
 
 async def network_number(personal: PersonalData, address: str) -> int:
@@ -127,4 +128,4 @@ async def verify_guest(
         )
     if order_id < first_id(now_ms() - TOKEN_LASTS_MS):
         raise token_problem("token_expired", "The link to this order is too old: ask the shop")
-    return Caller(user_id, Role.CUSTOMER), order_id
+    return Caller(user_id, Role.CUSTOMER, link_number=withdrawn_links), order_id

@@ -100,7 +100,7 @@ class OrderStore:
         uses = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
         is_sold_out = (
             any(int(values.get(on_hand_key(sku), 0)) < units for sku, units in order.units.items())
-            or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines)
+            or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines if line.open)
             or any(0 < most <= int(values.get(key, 0)) for key, most in uses.items())
         )
         await alert_if_reserved(self._store, order.units if is_sold_out else {})
@@ -120,7 +120,7 @@ class OrderStore:
         """Return the order if the caller is its owner or staff. Otherwise raises `Problem` `not_found`, as for an order
         that does not exist."""
         found = await self.read(order_id)
-        if found is None or not may_see(caller, found.order.user_id):
+        if found is None or not may_see(caller, found.order):
             raise no_order()
         return found
 
@@ -129,7 +129,7 @@ class OrderStore:
         revision. Raises `Problem` `not_found`."""
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
         order, part = await self._store.get_many(keys)
-        if order is None or not may_see(caller, decode_order(order.value).user_id):
+        if order is None or not may_see(caller, decode_order(order.value)):
             raise no_order()
         found = part and DECODERS[kind](part.value)
         if not (part and found) or (isinstance(found, Refund) and not (found.is_for_customer or caller.is_staff)):
@@ -272,9 +272,10 @@ def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], dra
     raise refusal
 
 
-def may_see(caller: Caller, user_id: int) -> bool:
-    """Return whether the caller may read an order of this user."""
-    return user_id == caller.user_id or caller.is_staff
+def may_see(caller: Caller, record: Order | Payment) -> bool:
+    """Return whether the caller may read a record. A guest's link may have been revoked since the request started."""
+    is_revoked = isinstance(record, Order) and record.withdrawn_links > caller.link_number
+    return caller.is_staff or (record.user_id == caller.user_id and not is_revoked)
 
 
 def no_order() -> Problem:

@@ -103,6 +103,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     refunds = [msgspec.json.decode(one.value, type=_OldRefund) for one in parts[Refund]]
     withheld = dict(msgspec.json.decode(record.value, type=_OldOrder).withheld)
     draft.set_lines(replace(line, deducted=withheld.get(place, 0)) for place, line in enumerate(order.lines))
+    draft.set(shipping_deducted=withheld.get(-1, 0))
     is_attended = order.state in _WITH_GOODS and refund_rules.REFUND_FAILED not in order.attention_codes
     _chargebacks_to_disputes(draft)
     for one in refunds:
@@ -111,7 +112,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     for one in refunds:
         if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
             _reopen(draft, one, refunds, is_attended=is_attended)
-    _grant_unpaid(draft, withheld.get(-1, 0))
+    _grant_unpaid(draft)
     refund_rules.balance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
     settle(draft)
     return Conversion(draft.operations(), [draft.unchanged])
@@ -167,7 +168,7 @@ def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
     return later.origin is RefundOrigin.SHOP and (not (first and second) or bool(first & second))
 
 
-def _grant_unpaid(draft: Draft, withheld_shipping: int) -> None:
+def _grant_unpaid(draft: Draft) -> None:
     """Grant the money that was not refunded for cancelled and returned goods, because the customer had got it through
     the provider, or a dispute was open. If the order has ended without goods, that is all the money."""
     order, granted = draft.order, refund_rules.granted_of(draft)
@@ -176,7 +177,10 @@ def _grant_unpaid(draft: Draft, withheld_shipping: int) -> None:
     if order.state in _WITH_GOODS:
         external = refund_rules.unassigned(order, list(draft.grants.values())) + order.disputes.open
         purpose, is_paused = granted.unpaid(), False
-        amount = min(amount, purpose.amount - withheld_shipping, external + order.disputes.won - order.outstanding)
+        purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
+        if external + order.disputes.won:
+            refund_rules.flag_if_underpaid(draft)  # `balance` clears this, unless such a line remains
+        amount = min(amount, purpose.amount, external + order.disputes.won - order.outstanding)
         if amount > 0:
             draft.want_attention(REFUND_UNCLEAR)
     if amount > 0:

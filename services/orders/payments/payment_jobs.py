@@ -32,7 +32,6 @@ from kvstore.unstable import Job, JobRun
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
-from services.orders.checkout.unpaid_budget import trim_unreserved
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
@@ -65,7 +64,6 @@ from services.orders.providers.provider import (
 from services.orders.providers.rate_limit import Pace
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
-from services.orders.records.unpaid_counts import TRIM_JOB
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
@@ -120,7 +118,7 @@ class PaymentJobs:
             PAYMENT_JOB: self.do_payment,
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
-            TRIM_JOB: partial(trim_unreserved, store, self._orders),
+            "trim-unreserved": _discard,  # 3.0.0 may have queued one
             RECONCILE_JOB: partial(reconcile_page, store),
             CHANGES_JOB: self.do_changes,
             UNKNOWN_PAYMENT_JOB: unknown.look_up,
@@ -509,3 +507,7 @@ def _store_new_key(payment: Payment, draft: Draft) -> None:
 def _subject(run: JobRun) -> tuple[int, int]:
     order_id, _, number = run.job.subject.partition("-")
     return int(order_id), int(number)
+
+
+async def _discard(run: JobRun) -> None:
+    await run.finish()

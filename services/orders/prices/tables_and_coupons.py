@@ -76,7 +76,11 @@ class Tables:
         priced = calculate(items, self._prices, off, lambda price: options_for(price)[0].price, country, is_export)
         chosen, options = options_for(priced.quote.subtotal - priced.quote.discount)
         method = None if chosen.method == ShippingMethod() else chosen.method
-        return replace(priced, quote=replace(priced.quote, shipping_method=method), shipping_options=options)
+        standard = min(option.price for option in options if option.is_chosen or not option.method.is_pickup)
+        gross = sum(part.gross for part in priced.quote.shipping)
+        surcharge = gross * (chosen.price - standard) // (chosen.price or 1)
+        quote = replace(priced.quote, shipping_method=method, shipping_surcharge=surcharge)
+        return replace(priced, quote=quote, shipping_options=options)
 
     def own_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
         """Return the rate of a class for a sale to a country, or None if the table lacks it. For an export it is the

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.catalogue.obstacles import Obstacle, ObstacleCode, Survey
-from services.contracts.prices import STANDARD_CLASS
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.tables_and_coupons import Tables
@@ -19,6 +19,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 
 _OBSTACLES_MAX: Final = 50  # a file may give each row a tax class of its own. Further ones are counted without a value
+_LISTED_MAX: Final = 50  # untaxed SKUs. The export shows the tax class of all others
 _PAGE_ITEMS: Final = 500  # a process that serves customers pauses for no more than these
 _SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU time, which each view of the back office's first page costs
 
@@ -42,6 +43,8 @@ class Surveyor:
         if country := self._lacking(item.tax_class):
             has_standard = self._tables.own_rate(country, STANDARD_CLASS, self._at_ms) is not None
             self._count(item, "standard_rate" if has_standard else "no_tax_rate", item.tax_class, country)
+        if self._is_untaxed(item.tax_class):
+            self._count(item, "untaxed")
         try:
             total = self._tables.price([(item, 1)], self._country, NO_DISCOUNT, self._at_ms).total
         except Problem as problem:
@@ -52,6 +55,14 @@ class Surveyor:
             self._count(item, "no_payment", item.currency)
         elif not is_sold_out:
             self.survey.buyable += 1
+
+    def _is_untaxed(self, tax_class: str) -> bool:
+        if not self._tables.given.tax_rates:  # products are usually imported before the rates are set up
+            return tax_class == UNTAXED_CLASS
+        rate, standard = (
+            self._tables.own_rate(self._country, name, self._at_ms) for name in (tax_class, STANDARD_CLASS)
+        )
+        return rate == 0 and standard != 0
 
     def _country_without_rate(self, tax_class: str) -> str:
         countries = (self._country, *self._tables.countries.served_without_shipping)
@@ -64,13 +75,13 @@ class Surveyor:
         return "too_heavy" if rows else "no_shipping_currency"
 
     def _count(self, item: Item, code: ObstacleCode, value: str = "", country: str = "") -> None:
-        found = self.survey.obstacles
+        found, listed = self.survey.obstacles, (item.sku,) if code == "untaxed" else ()
         is_full = len(found) >= _OBSTACLES_MAX
         for one in found:
             if one.code == code and (one.value == value or (is_full and not one.value)):
-                one.variants += 1
+                one.variants, one.skus = one.variants + 1, (one.skus + listed)[:_LISTED_MAX]
                 return
-        found.append(Obstacle(code, "" if is_full else value, country, item.sku))
+        found.append(Obstacle(code, "" if is_full else value, country, item.sku, skus=listed))
 
 
 class ShopSurvey:

@@ -199,7 +199,7 @@ class ExportEndpoints:
                 if one.summary.kind.is_for_customer
             ],
             [event_of(one) for one in events],
-            [withdrawal_body(one, order) for one in order.withdrawals],
+            [withdrawal_body(sent, order, is_staff=sent.state != "unconfirmed") for sent in order.withdrawals],
         )
 
     async def _values(self, prefix: bytes) -> list[bytes]:

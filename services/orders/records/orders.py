@@ -76,6 +76,7 @@ from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
 NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a refund of 2.0.0 that waited for staff
+PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
@@ -109,9 +110,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `missed`: units whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
     - `written_off`: units that broke or went missing in the shop, and were cancelled. They have left the stock.
     - `uncharged`: the part of `total` that was never captured, because units were cancelled before.
-    - `refunded_open`: units that were refunded, and then did not arrive. They can only be cancelled. After that they
-      count as `refunded_cancelled`. A grant may be withdrawn, so rules ask `Granted` (`refund_parts.py`).
-    - `deducted`: the part of the price of returned units that staff have agreed not to refund.
+    - `deducted`: the part of the price of cancelled or returned units that staff have decided not to refund.
     - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
       this line changes the stock, even if it is counted later.
     - `needs_shipping`: false if the line has no part in the shipping costs.
@@ -133,8 +132,6 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     tax: int = 0
     uncharged: int = 0
     written_off: int = 0
-    refunded_open: int = 0
-    refunded_cancelled: int = 0
     missed: int = 0
     is_counted: bool = True
     needs_shipping: bool = True
@@ -144,6 +141,11 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     def open(self) -> int:
         """The number of units that are still to be shipped."""
         return self.quantity - self.cancelled - self.shipped
+
+    @property
+    def gone(self) -> int:
+        """The number of units that are cancelled or returned."""
+        return self.cancelled + self.returned
 
     @property
     def returnable(self) -> int:
@@ -182,6 +184,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `coupon_max`: the coupon's `limit` at that time, or when the order took the coupon later, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
+    - `is_handed_over`: the warehouse has been told to ship the open units, so they may have left.
+    - `email_changes`: how often staff have corrected the email address.
     - `was_released`: staff have released a hold, so a new address or another payment holds the order again.
     - `withdrawn_links`: the links of a guest that have a lower number are revoked (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
@@ -193,6 +197,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `payments`, `grants`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
     - `outstanding`: the money that the shop has granted, and for which no refund is pending or paid.
+    - `shipping_deducted`: like `OrderLine.deducted`, for the shipping costs.
     - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with spaces between
       them. The reasons of a hold are among them.
@@ -203,8 +208,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `metadata`: of other programs (`contracts/metadata.py`). `text_key` encrypts it too.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
-    - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
-    - `is_unreserved`: it holds neither goods nor its coupon until it is paid. This stays true if it ends without them.
+    - `reservation`: None once the order is paid or has a shipment. Orders of 1.0.0 have none.
+    - `is_unreserved`: it holds neither goods nor its coupon until it is paid or accepted, even if it has ended.
     - `is_proved`: the contact's email address is verified. Also true if the shop sends no emails, and by default.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
@@ -263,6 +268,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     grants: int = 0
     outstanding: int = 0
     withdrawals: tuple[Withdrawal, ...] = ()
+    shipping_deducted: int = 0
+    is_handed_over: bool = False
+    email_changes: int = 0
 
     @property
     def version(self) -> str:
@@ -288,8 +296,13 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def waits_unreserved(self) -> bool:
-        """Whether the order waits for its payment without a reservation."""
-        return self.is_unreserved and self.state is OrderState.PENDING_PAYMENT
+        """Whether the order waits for its payment, or for staff to accept it, without a reservation."""
+        return self.is_unreserved and self.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
+
+    @property
+    def waits_for_stock(self) -> bool:
+        """Whether its transfer has arrived while the goods were gone, and staff chose to wait. It cannot expire."""
+        return self.state is OrderState.PENDING_PAYMENT and PAID_WITHOUT_STOCK in self.attention_codes
 
     @property
     def units(self) -> dict[str, int]:
@@ -520,7 +533,8 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):
     """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the units that came back and can be sold again."""
+    not arrive. `restocked` are the units that came back and can be sold again. A parcel of free `replacements` has no
+    `lines`, because it does not fulfil any."""
 
     machine: ClassVar[StateMachine[Any, Any]] = SHIPMENT
 
@@ -535,6 +549,11 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
     reason: str = ""
     restocked: tuple[LineItem, ...] = ()
     missing: tuple[LineItem, ...] = ()
+    replacements: tuple[LineItem, ...] = ()
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state in (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER)
 
     @property
     def goods(self) -> tuple[LineItem, ...]:

@@ -58,7 +58,7 @@ def overview_of(
     """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
     trials = _Trials(found, now_ms, restore)
     trials.needs_colleague = needs_colleague
-    actions = list(_of_customers(trials))
+    actions = list(_of_customers(trials, is_staff=is_staff))
     if is_staff:
         actions += [*_with_money(trials), *_with_refunds(trials), *_with_goods(trials), *_with_parcels(trials)]
     return OverviewBody(
@@ -77,7 +77,7 @@ def overview_of(
         version=found.order.version,
         is_sold_out=found.is_sold_out,
         needs_colleague=needs_colleague,
-        withdrawals=[withdrawal_body(one, found.order) for one in found.order.withdrawals],
+        withdrawals=[withdrawal_body(one, found.order, is_staff=is_staff) for one in found.order.withdrawals],
         withdrawable=withdrawable(found.order),
     )
 
@@ -89,12 +89,18 @@ def _balance_of(found: FullOrder) -> Balance:
     return Balance(order.captured, granted, granted - pending - owed, pending, owed, unassigned)
 
 
+def to_pack(found: FullOrder, now_ms: int, restore: Restore) -> tuple[LineItem, ...]:
+    """Return the units that the warehouse may pack now."""
+    return () if found.order.holds else _to_ship(_Trials(found, now_ms, restore))
+
+
 def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore) -> PackingSlipBody:
     """Return the slip of the next parcel, or of the newest one if all is shipped."""
-    lines = _to_ship(_Trials(found, now_ms, restore))
+    lines = to_pack(found, now_ms, restore)
     is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
     if is_shipped:
-        lines = found.shipments[max(found.shipments)].lines
+        newest = found.shipments[max(found.shipments)]
+        lines = newest.lines or newest.replacements
     ship_to, note, language = (contact.ship_to, contact.note, contact.language) if contact else (None, None, None)
     return PackingSlipBody(order_of(found.order), ship_to, lines, is_shipped, note, language)
 
@@ -126,14 +132,14 @@ class _Trials:
         return bool(self.results(rule, *arguments, **options))
 
 
-def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
+def _of_customers(trials: _Trials, *, is_staff: bool) -> Iterator[ActionBody]:
     if trials.allows(payment_rules.pay, _ANOTHER_METHOD, "", CaptureMode.AUTOMATIC):
         yield ActionBody(OrderAction.PAY)
     if not trials.found.order.is_proved and trials.allows(payment_rules.verify_email):
         yield ActionBody(OrderAction.CONFIRM_EMAIL)
     if trials.allows(cancellation_rules.cancel, ""):
         yield ActionBody(OrderAction.CANCEL)
-    if trials.allows(fulfilment_rules.change_address, b""):
+    if trials.allows(fulfilment_rules.change_address, b"", is_staff=is_staff):
         yield ActionBody(OrderAction.CHANGE_ADDRESS)
     returnable = tuple(LineItem(line.sku, line.returnable) for line in trials.found.order.lines if line.returnable)
     if returnable and trials.allows(fulfilment_rules.request_return, returnable[:1], ""):
@@ -144,7 +150,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
     for attempt in trials.found.payments:
         for payment in trials.results(payment_rules.capture, attempt):
             yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
-        for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
+        for payment in trials.results(payment_rules.mark_paid, attempt, None, "", "refund"):
             yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
         for payment in trials.results(payment_rules.accept_late, attempt, None, ""):
             yield ActionBody(OrderAction.ACCEPT_LATE, attempt, amount=payment.captured)
@@ -190,28 +196,32 @@ def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
 
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     lines = trials.found.order.lines
-    unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
+    open_lines = [line for line in lines if line.open]
+    unshipped = tuple(LineItem(line.sku, line.open) for line in open_lines)
     if paid := _to_ship(trials):
         yield ActionBody(OrderAction.SHIP, lines=paid)
+    delivered = tuple(LineItem(line.sku, line.delivered) for line in lines if line.delivered)
+    if delivered and not trials.restore.is_open and trials.allows(fulfilment_rules.send_replacement, delivered, "", ""):
+        yield ActionBody(OrderAction.SEND_REPLACEMENT, lines=delivered)
     if trials.allows(fulfilment_rules.release):
         yield ActionBody(OrderAction.RELEASE)
-    elif unshipped and trials.allows(fulfilment_rules.hold_by_hand):
+    elif unshipped and not trials.found.order.holds and trials.allows(fulfilment_rules.hold_by_hand):
         yield ActionBody(OrderAction.HOLD)
-    # After the last refund that an order may have, only a whole line can be cancelled.
-    least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
-    if any(trials.allows(cancellation_rules.cancel_lines, (one,), "") for one in least):
-        yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped)
+    if unshipped and trials.allows(cancellation_rules.cancel_lines, (LineItem(unshipped[0].sku, 1),), "", (), 0):
+        needs_amount = trials.found.has_lost_goods and any(map(trials.granted.needs_decision, open_lines))
+        shipping = trials.granted.shipping_due() if needs_amount else 0
+        yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped, shipping=shipping, needs_amount=needs_amount)
 
 
 def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
     for number, shipment in trials.found.shipments.items():
-        goods = shipment.goods
+        goods = shipment.goods or shipment.replacements
         if trials.allows(fulfilment_rules.change_tracking, number, shipment.carrier, shipment.tracking):
             yield ActionBody(OrderAction.CHANGE_TRACKING, number)
         if trials.allows(fulfilment_rules.deliver, number):
             yield ActionBody(OrderAction.DELIVER, number)
-        if trials.allows(fulfilment_rules.lose, number, goods[:1], ""):
-            yield ActionBody(OrderAction.LOSE, number, goods)
+        if trials.allows(fulfilment_rules.lose, number, shipment.goods[:1], ""):
+            yield ActionBody(OrderAction.LOSE, number, shipment.goods)
         if trials.allows(fulfilment_rules.take_back, number, (), ""):
             yield ActionBody(OrderAction.TAKE_BACK, number, goods)
     for number, one in trials.found.returns.items():
@@ -220,7 +230,9 @@ def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
         if trials.allows(fulfilment_rules.reject_return, number, ""):
             yield ActionBody(OrderAction.REJECT_RETURN, number)
         if trials.allows(fulfilment_rules.receive_return, number, one.to_come[:1], (), 0, ""):
-            yield ActionBody(OrderAction.RECEIVE_RETURN, number, one.to_come)
+            granted, skus = trials.granted, {item.sku for item in one.to_come}
+            needs_amount = any(granted.needs_decision(line) for line in trials.found.order.lines if line.sku in skus)
+            yield ActionBody(OrderAction.RECEIVE_RETURN, number, one.to_come, 0, granted.shipping_due(), needs_amount)
         if trials.allows(fulfilment_rules.close_return, number, ""):
             yield ActionBody(OrderAction.CLOSE_RETURN, number)
 

@@ -26,6 +26,7 @@ from services.contracts.orders import (
     WithdrawalBody,
 )
 from services.contracts.states import OrderState
+from services.contracts.withdrawals import WithdrawalSource
 from services.orders.records.orders import (
     EventRecord,
     Grant,
@@ -68,6 +69,7 @@ def fulfilment_status(lines: tuple[OrderLine, ...]) -> FulfilmentStatus:
 
 
 def order_of(order: Order) -> OrderBody:
+    can_expire = order.state is OrderState.PENDING_PAYMENT and not order.waits_for_stock
     return OrderBody(
         id=order.id,
         number=order.number,
@@ -99,13 +101,14 @@ def order_of(order: Order) -> OrderBody:
         captured=order.captured,
         refunded=order.refunded - order.refunds_pending,
         created_at=timestamp(order.created_ms),
-        expires_at=timestamp(order.expires_ms) if order.state is OrderState.PENDING_PAYMENT else None,
+        expires_at=timestamp(order.expires_ms) if can_expire else None,
         cancel_reason=order.cancel_reason or None,
         cart_id=order.cart_id or None,
         quote=order.quote,
         proof_kept_until=timestamp(order.proof_until_ms) if order.proof_until_ms else None,
         metadata=order.metadata,
         is_unreserved=order.is_unreserved,
+        is_handed_over=order.is_handed_over,
     )
 
 
@@ -187,9 +190,12 @@ def payment_body(payment: Payment) -> PaymentBody:
     return body_of(PaymentBody, payment)
 
 
-def withdrawal_body(one: Withdrawal, order: Order) -> WithdrawalBody:
+def withdrawal_body(one: Withdrawal, order: Order, *, is_staff: bool = False) -> WithdrawalBody:
     lines = (LineItem(line.sku, count) for line, count in zip(order.lines, one.quantities, strict=False) if count)
-    return body_of(WithdrawalBody, one, lines=tuple(lines))
+    body = body_of(WithdrawalBody, one, lines=tuple(lines), is_partial=bool(one.items or one.quantities))
+    return (
+        body if is_staff or one.source is WithdrawalSource.CUSTOMER else replace(body, name="", email=None, items=None)
+    )
 
 
 def contact_body(order_id: int, found: ShipTo) -> ContactBody:

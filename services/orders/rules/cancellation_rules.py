@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from services.contracts.orders import LineItem
+from services.contracts.orders import HoldReason, LineItem
 from services.contracts.prices import units_of
 from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
@@ -39,7 +39,8 @@ def write_off(draft: Draft, reason: str) -> None:
 
 def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.advance(OrderEvent.CANCEL, reason=reason)
-    draft.set(cancel_reason=reason)
+    draft.set(cancel_reason=reason, is_handed_over=False)
+    draft.mark_attended(HoldReason.UNRESERVED)
     if written_off and draft.order.is_unreserved:
         raise Problem("order_state", "This order holds no goods: cancel it without a write-off, and adjust the stock")
     changed = []
@@ -47,18 +48,28 @@ def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
         draft.take_from_stock(line.sku, quantity)
         changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
     draft.set_lines(changed)
-    for payment in (draft.waiting_payment, draft.live_payment):
-        if payment is not None:
+    if draft.before.order.waits_for_stock:  # book the transfer that has arrived, so that the shop owes it
+        transfer = next(payment for payment in draft.payments.values() if payment.reference)
+        payment_rules.mark_paid(draft, transfer.attempt, None, transfer.reference, "refund")
+    else:
+        for payment in filter(None, (draft.waiting_payment, draft.live_payment)):
             payment_rules.withdraw(draft, payment)
     settle(draft)
 
 
-def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restocked: tuple[LineItem, ...] = ()) -> None:
-    """Cancel unshipped units of a confirmed order, because they cannot be delivered. Their price is refunded.
-    `restocked` are those of them that can be sold again; the others are written off.
+def cancel_lines(
+    draft: Draft,
+    items: tuple[LineItem, ...],
+    reason: str,
+    restocked: tuple[LineItem, ...] = (),
+    refund_amount: int | None = None,
+) -> None:
+    """Cancel unshipped units of a confirmed order, because they cannot be delivered. Their price is refunded, or
+    `refund_amount`. `restocked` are those of them that can be sold again; the others are written off.
 
     If the order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be
-    shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
+    shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`,
+    `refund_amount_required`, `amount_too_large`."""
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     not_captured = max(0, draft.order.owed - draft.order.captured)
@@ -67,10 +78,9 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     # The units without stock are cancelled first: there may be none to replace them.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
     back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
-    sellable = {line.sku: quantity for line, quantity in back}
+    sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in back}
     granted = refund_rules.granted_of(draft)
     for line, quantity in goods:
-        paid_back = min(quantity, granted.open_units(line))
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
@@ -82,8 +92,6 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
                 missed=max(0, line.missed - quantity),
-                refunded_open=granted.open_units(line) - paid_back,
-                refunded_cancelled=line.refunded_cancelled + paid_back,
                 uncharged=line.uncharged + uncharged,
                 written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
             )
@@ -91,21 +99,16 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     draft.set_lines(changed)
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "These are all lines: cancel the order instead")
+    draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
     due = refund_rules.granted_of(draft).due(granted)
-    if (amount := min(due.amount, granted.ungranted)) and any(line.open for line in changed):
+    needs_decision = draft.before.has_lost_goods and any(granted.needs_decision(line) for line, _ in goods)
+    amount = refund_rules.amount_for(draft, due, refund_amount, needs_decision=needs_decision)
+    if amount > granted.ungranted or (amount and any(line.open for line in changed)):
         refund_rules.check_grant(draft, amount)
     refund_rules.grant_cancelled(draft, due, amount)
     payment_rules.release(draft)
     settle(draft)
-
-
-def expire_early(draft: Draft) -> None:
-    """End the time to pay of an unreserved order now. Staff can still accept its transfer as a late one."""
-    if draft.order.waits_unreserved and draft.now_ms < draft.order.expires_ms:
-        draft.unschedule(EXPIRY_JOB, str(draft.order.id), draft.order.expires_ms)
-        draft.set(expires_ms=draft.now_ms)
-        expire(draft)
 
 
 def expire(draft: Draft) -> None:
@@ -115,7 +118,7 @@ def expire(draft: Draft) -> None:
     the payment waits for the customer, ask the provider about it now. A customer who has confirmed it in time has paid
     the order. Otherwise the payment's job voids it."""
     order = draft.order
-    if order.state is not OrderState.PENDING_PAYMENT:
+    if order.state is not OrderState.PENDING_PAYMENT or order.waits_for_stock:
         return
     if draft.now_ms < order.expires_ms:
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)

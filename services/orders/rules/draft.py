@@ -137,6 +137,10 @@ class FullOrder(Struct, frozen=True):
     coupon_max: int | None = None
 
     @property
+    def has_lost_goods(self) -> bool:
+        return any(parcel.missing or parcel.has_failed for parcel in self.shipments.values() if parcel.lines)
+
+    @property
     def was_authorised(self) -> bool:
         """Whether a payment has ever been authorised or captured."""
         return any(one.authorised or one.captured for one in self.payments.values())
@@ -217,7 +221,7 @@ class Draft:
     def __init__(self, before: FullOrder, now_ms: int, actor: int = 0, shop_key: DataKey | None = None) -> None:
         """`actor` is the user who gave the command, or 0 for a worker. A command needs `shop_key` for its texts."""
         self._shop_key = shop_key
-        self._before = before
+        self.before = before
         self.now_ms = now_ms
         self._actor = actor
         self.order = before.order
@@ -271,7 +275,7 @@ class Draft:
     def allows(self, rule: Callable[[Draft], object]) -> bool:
         """Return whether a rule accepts the order as it was read. This draft stays unchanged."""
         try:
-            rule(Draft(self._before, self.now_ms))
+            rule(Draft(self.before, self.now_ms))
         except Problem:
             return False
         return True
@@ -294,7 +298,7 @@ class Draft:
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
-        if self.order.state is OrderState.PENDING_PAYMENT and not self._before.order.is_first_paying:
+        if self.order.state is OrderState.PENDING_PAYMENT and not self.before.order.is_first_paying:
             self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
@@ -404,13 +408,19 @@ class Draft:
             self.set(needs_attention=" ".join(left))
             self.add_event("order.attended")
 
-    def change_address(self, ship_to: bytes) -> None:
-        """Set the delivery address. `ship_to` is a `ShipTo` as it is stored."""
+    def check_contact(self, ship_to: bytes) -> None:
+        """Raise `Problem` `contended` unless `ship_to`, which a change is based on, is still the stored `ShipTo`."""
+        if ship_to != self.before.address:
+            raise Problem("contended", "The address or the email of this order has just changed: try again")
+
+    def change_address(self, ship_to: bytes, event: str = "order.address_changed") -> None:
+        """Set the addresses and the contact. `ship_to` is a `ShipTo` as it is stored."""
         key = address_key(self.order.id)
         self._writes[key] = kvstore.Put(key, ship_to)
         self.has_address = True
-        self.add_event("order.address_changed")
-        self._void_release()
+        self.add_event(event)
+        if self.order.is_under_way:
+            self._void_release()
 
     def change_buyer(self, buyer: bytes) -> None:
         """Set the address for the order's invoices, if none was written yet. `buyer` is a `Buyer` as it is stored."""
@@ -441,7 +451,7 @@ class Draft:
             self._write(kvstore.Delete(address_key(order.id)), kvstore.Put(unreported_key(order.id), b""))
             until_ms = self._claims_end_ms()
             if until_ms > self.now_ms or order.has_open_dispute:
-                self._write(kvstore.Put(proof_key(order.id), encode(Proof(self._before.address, order.text_key))))
+                self._write(kvstore.Put(proof_key(order.id), encode(Proof(self.before.address, order.text_key))))
                 self.set(proof_until_ms=max(until_ms, self.now_ms))
                 self.schedule(FORGET_ORDER, str(order.id), at_ms=until_ms)
         elif 0 < order.proof_until_ms <= self.now_ms and not order.has_open_dispute:
@@ -491,8 +501,8 @@ class Draft:
         return {line.sku: place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
-        """Take units out of the order's reserved or allocated stock: they are shipped, or written off."""
-        self._stock[sku][_HELD[self.order.stock]] -= quantity
+        """Take units that are shipped or cancelled out of the order's stock, which is on hand if it is unreserved."""
+        self._stock[sku][_HELD.get(self.order.stock, _ON_HAND)] -= quantity
 
     def restock(self, sku: str, quantity: int) -> None:
         """Add units that came back to the stock on hand."""
@@ -515,7 +525,7 @@ class Draft:
             changes[target] += quantity
         self.set(stock=held)
         if self.order.is_unreserved and held is not StockHeld.NONE:
-            limit = self._before.coupon_max
+            limit = self.before.coupon_max
             self.set(is_unreserved=False, coupon_max=self.order.coupon_max if limit is None else limit)
 
     def reserve(self, reservation: Reservation, limits: Mapping[bytes, int] | None) -> None:
@@ -540,18 +550,18 @@ class Draft:
     @property
     def unchanged(self) -> kvstore.Compare:
         """A comparison that holds while nobody has changed the order since it was read."""
-        return kvstore.unchanged(order_key(self.order.id), self._before.revision)
+        return kvstore.unchanged(order_key(self.order.id), self.before.revision)
 
     def operations(self) -> list[kvstore.Operation]:
         """Return the writes of the change. The list is empty if nothing has changed."""
-        if self.order is self._before.order and not self._writes:
+        if self.order is self.before.order and not self._writes:
             return []
-        if self._before.order.is_unmigrated:  # it was skipped as damaged, or was just restored
+        if self.before.order.is_unmigrated:  # it was skipped as damaged, or was just restored
             raise Problem("contended", "The refunds of this order are not migrated yet: try again in a minute")
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_contact()
-        reservation = self.order.reservation if self.order.is_unpaid else None
-        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self._before.order
+        reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
+        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
         has_gone_back = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
         has_gone_back |= order.disputes is not before.disputes
         if self._actor or has_gone_back or order.needs_attention != before.needs_attention:
@@ -569,7 +579,7 @@ class Draft:
         if order.is_invoiced and (asked := self._documents()):
             order = replace(order, documents=order.documents + len(asked))
             writes += [*asked, issue_job(self.now_ms)]
-        writes += record_movement(before, order, self._given_twice(), self._before.revision)
+        writes += record_movement(before, order, self._given_twice(), self.before.revision)
         stored = encode(order)
         writes.append(kvstore.Put(order_key(order.id), stored))
         if order.payments and not before.payments:
@@ -590,13 +600,13 @@ class Draft:
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
         writes += recount(before, order, self.limits)
-        notices = news_for_customer(self._before, self) if order.is_mailed else ()
+        notices = news_for_customer(self.before, self) if order.is_mailed else ()
         emails = [due_email(self.order, one, self._message()) for one in notices]
         happened = self._order_events(has_emails=bool(emails)) + customer_news(emails)
         if stock:
             happened.append(stock_of_order(order.id, stock))
         if happened:
-            writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self._before, self))))
+            writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self.before, self))))
         writes += self._writes.values()
         return writes
 
@@ -616,14 +626,14 @@ class Draft:
             more["uncharged"] = tuple(line.uncharged for line in lines)
         return [
             kvstore.Append(WAITING, encode(replace(cause, place=place, **more)))
-            for place, cause in enumerate(causes(self._before, self), self._before.order.documents + 1)
+            for place, cause in enumerate(causes(self.before, self), self.before.order.documents + 1)
         ]
 
     def _given_twice(self) -> int:
         """Return the money that was refunded twice by this change. That is possible only after a refund."""
         if not self.refunds:
             return 0
-        now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self._before))
+        now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self.before))
         return now - before
 
     def _order_events(self, *, has_emails: bool) -> list[Happened]:
@@ -640,11 +650,11 @@ class Draft:
             figures = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
             happened.append(of_order(event.type, self.order, parts.get(name), **figures))
         for (noun, _), part in untold.items():
-            before = parts_of(self._before, type(part))[part.number]
+            before = parts_of(self.before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
                 happened.append(of_order(f"{noun}.updated", self.order, part))
-        is_erased = self._before.has_address and not self.has_address
-        if not happened and (is_erased or has_emails or order_of(self.order) != order_of(self._before.order)):
+        is_erased = self.before.has_address and not self.has_address
+        if not happened and (is_erased or has_emails or order_of(self.order) != order_of(self.before.order)):
             happened.append(of_order("order.updated", self.order))
         return happened
 
@@ -713,6 +723,8 @@ def settle(draft: Draft) -> None:
         # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an order
         # still waits for payment though money was taken, the amount was too small. It is refunded.)
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+    if order.needs_attention and not (order.is_under_way and any(line.open for line in order.lines)):
+        draft.mark_attended(HoldReason.LOST_AFTER_REFUND)
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:

@@ -19,9 +19,9 @@ from services.contracts.states import (
     ShipmentEvent,
     ShipmentState,
 )
-from services.orders.records.orders import OrderLine, Return, Shipment
+from services.orders.records.orders import OrderLine, Return, Shipment, StockHeld
 from services.orders.rules.draft import Draft, settle
-from services.orders.rules.refund_rules import add_grant, balance, check_grant, granted_of
+from services.orders.rules.refund_rules import add_grant, amount_for, check_grant, granted_of, pay_new
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
 
@@ -35,8 +35,7 @@ OPEN_RETURNS_MAX: Final = 5
 # Of the parcels that the receipt of a return marks as delivered: some 700 usual lines. It writes each parcel twice, and
 # the largest receipt leaves only 90 KB of its transaction.
 _DELIVERED_BYTES_MAX: Final = 32 * 1024
-# Shipments whose goods did not arrive.
-_FAILED: Final = (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER)
+PICKUP_WITHDRAWN: Final = "pickup_withdrawn"  # an attention code
 
 
 def checked(
@@ -76,13 +75,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
-    if order.holds and not has_left:
-        # Without the reasons: an API key that may ship need not be one that may read the order.
-        raise Problem("order_held", "The order is on hold: check it, then release it")
-    if order.shipments >= SHIPMENTS_MAX:
-        raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
-    if not draft.has_address and not has_left:
-        raise Problem("no_delivery_address", _what_to_do_next(draft))
+    _check_dispatch(draft, has_left=has_left)
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     granted = granted_of(draft)
     for line, quantity in goods:
@@ -99,9 +92,42 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
         changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
     draft.set_lines(changed)
     number = order.shipments + 1
-    draft.set(shipments=number)
+    draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
+
+
+def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
+    order = draft.order
+    could_not_be_stopped = order.is_handed_over and order.holds == (HoldReason.WITHDRAWN,)
+    if order.is_unreserved or (order.holds and not (has_left or could_not_be_stopped)):
+        # Without the reasons: an API key that may ship need not be one that may read the order.
+        raise Problem("order_held", "The order is on hold: check it, then release it")
+    if order.shipments >= SHIPMENTS_MAX:
+        raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
+    if not draft.has_address and not has_left:
+        raise Problem("no_delivery_address", _what_to_do_next(draft))
+
+
+def hand_over(draft: Draft) -> None:
+    """Record that the warehouse has been told to ship the order. The caller checks that it can be shipped."""
+    if not draft.order.is_handed_over:
+        draft.set(is_handed_over=True)
+        draft.add_event("order.handed_over")
+
+
+def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
+    """Ship free replacements for delivered units from the stock on hand. The order's lines and money do not change.
+    Raises `Problem`: `order_state`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
+    order, now_ms = draft.order, draft.now_ms
+    if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        raise Problem("order_state", f"Nothing of an order that is {order.state} can be replaced")
+    _check_dispatch(draft)
+    for line, quantity in checked(draft, items, lambda line: line.delivered, "were delivered"):
+        draft.replace_from_hand(line.sku, quantity)
+    number, state = order.shipments + 1, SHIPMENT.next(None, ShipmentEvent.SHIP)
+    draft.set(shipments=number)
+    return draft.put(Shipment(order.id, number, state, (), carrier, tracking, now_ms, now_ms, replacements=items))
 
 
 def hold_by_hand(draft: Draft) -> None:
@@ -112,12 +138,16 @@ def hold_by_hand(draft: Draft) -> None:
 
 
 def release(draft: Draft) -> None:
-    """End the hold of an order, for all its reasons. Only a command of a person may call this. Raises `Problem`
-    `order_state`."""
+    """End the hold of an order, for all its reasons. This accepts unreserved cash on delivery, which takes its goods.
+    Only a command of a person may call this. Raises `Problem`: `order_state`, `insufficient_stock`."""
     if not draft.order.holds:
         raise Problem("order_state", "The order is not on hold")
     if HoldReason.WITHDRAWN in draft.order.holds and draft.order.has_open_withdrawal:
         raise Problem("order_state", "The customer has withdrawn: apply or close the withdrawal first")
+    if HoldReason.UNRESERVED in draft.order.holds:
+        if draft.is_sold_out:
+            raise Problem("insufficient_stock", "The goods or the coupon of this order are gone: restock, or cancel it")
+        draft.hold_stock_as(StockHeld.ALLOCATED)
     draft.mark_attended(*draft.order.holds)
     draft.set(was_released=True)
 
@@ -133,15 +163,17 @@ def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> S
     return draft.put(shipment, carrier=carrier, tracking=tracking)
 
 
-def change_address(draft: Draft, ship_to: bytes) -> None:
+def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> None:
     """Set the delivery address to `ship_to`, a `ShipTo` as it is stored. It can change until something is shipped. It
     can change again after a parcel was lost or came back, because the old one may have been wrong. Raises `Problem`
     `order_state`."""
     order = draft.order
     if order.state not in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED):
         raise Problem("order_state", f"The address of an order that is {order.state} cannot change")
+    if order.is_handed_over and not is_staff:
+        raise Problem("order_state", "The order is already being packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
-    failed = any(one.state in _FAILED for one in draft.shipments.values()) and any(line.open for line in order.lines)
+    failed = any(parcel.has_failed for parcel in draft.shipments.values()) and any(line.open for line in order.lines)
     if not order.is_under_way or (is_sent and not failed):
         raise Problem("order_state", "The address cannot change: part of the order is shipped")
     if _is_too_late(draft):
@@ -177,7 +209,7 @@ def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: s
     """A parcel is lost (`lost` is None), or only some units of it. Staff can ship other units from the stock on hand,
     or cancel the lines. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
     shipment = draft.find(Shipment, number)
-    state = _ended(shipment, ShipmentEvent.LOSE)
+    state = _fail(draft, shipment, ShipmentEvent.LOSE)
     goods = {one.sku: one.quantity for one in shipment.goods}
     if lost is None:
         lost = shipment.goods
@@ -187,7 +219,7 @@ def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: s
         state = SHIPMENT.next(shipment.state, ShipmentEvent.LOSE_PART)
         missing = added(missing, lost)
         draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(one) for one in lost], reason=reason)
-    _reopen(draft, shipment, lost)
+    _reopen(draft, lost)
     return draft.put(shipment, state=state, missing=missing, reason=reason)
 
 
@@ -196,10 +228,10 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     sold again. They are allocated to this order if it waits for them, and otherwise they are on hand. The other units
     are scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
     shipment = draft.find(Shipment, number)
-    state = _ended(shipment, ShipmentEvent.COME_BACK)
+    state = _fail(draft, shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
-        _reopen(draft, shipment, shipment.goods)
-    goods = {one.sku: one.quantity for one in shipment.goods}
+        _reopen(draft, shipment.goods)
+    goods = {one.sku: one.quantity for one in shipment.goods or shipment.replacements}
     changed = []
     for line, quantity in checked(
         draft, restocked, lambda line: goods.get(line.sku, 0), "are in this shipment", "restocked"
@@ -213,11 +245,13 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     return draft.put(shipment, state=state, reason=reason, restocked=restocked)
 
 
-def _ended(shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
-    """Return the next state of a shipment that did not arrive. Raises `Problem` `order_state`."""
+def _fail(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
+    """Return the next state of an undelivered shipment, and flag a replacement. Raises `Problem` `order_state`."""
     if shipment.state is ShipmentState.DELIVERED:
         detail = "This shipment is delivered: refund missing goods, or receive goods that came back with a return"
         raise Problem("order_state", detail)
+    if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # no line reopens to remind staff
+        draft.want_attention("replacement_failed")
     return SHIPMENT.next(shipment.state, event)
 
 
@@ -227,28 +261,20 @@ def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine
     return [(lines[one.sku], one.quantity) for one in goods]
 
 
-def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> None:
-    """Record that shipped units are lost: others have to be shipped, and no stock is held for them. Units that
-    were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
+def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
+    """Record that shipped units are lost: others have to be shipped, and no stock is held for them. Raises `Problem`
     `order_state` if a return needs these units."""
-    granted = granted_of(draft)
-    since, withdrawn = granted.units_since(shipment.created_ms), draft.order.withdrawn_units
+    granted, withdrawn = granted_of(draft), draft.order.withdrawn_units
     changed = []
     for line, quantity in _lines_of(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
         if withdrawn[line.sku] > line.cancelled + line.returning + line.returned:
             draft.hold(HoldReason.WITHDRAWN)  # otherwise the packing list asks for a replacement
-        paid_back = min(quantity, since[line.sku], max(0, granted.shipped_units(line) - line.returned))
-        changed.append(
-            replace(
-                line,
-                shipped=line.shipped - quantity,
-                unheld=line.unheld + quantity,
-                missed=line.missed + quantity,
-                refunded_open=granted.open_units(line) + paid_back,
-            )
-        )
+        if granted.manual[line.sku] and granted.left(line):
+            draft.hold(HoldReason.LOST_AFTER_REFUND)
+        shipped, unheld, missed = line.shipped - quantity, line.unheld + quantity, line.missed + quantity
+        changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
     draft.set_lines(changed)
 
 
@@ -262,11 +288,8 @@ def _find(draft: Draft, shipment: Shipment) -> None:
                 f"{line.sku} was shipped again or cancelled meanwhile: take the shipment back if the customer sends it"
             )
             raise Problem("order_state", detail)
-        unheld = line.unheld - quantity
-        # The refunded units are the last to be found.
-        refunded_open = max(line.refunded_open - quantity, min(line.refunded_open, unheld))
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
-        changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed, refunded_open=refunded_open))
+        changed.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
     draft.set_lines(changed)
 
 
@@ -314,14 +337,16 @@ def receive_return(
     restocked: tuple[LineItem, ...],
     refund_amount: int | None,
     note: str,
+    *,
+    to_credit: bool = False,
 ) -> Return:
     """Receive units of an approved return.
 
     `received` are the units that arrived, or None if all arrived. `restocked` are those that can be sold again; the
-    others are scrapped. `refund_amount` is the amount to grant. If it is None, the price of the units is granted,
-    less earlier grants for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
-    units have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
-    `amount_too_large`, `too_many_refunds`."""
+    others are scrapped. `refund_amount` is the amount to grant. If it is None, the price of the units is granted.
+    Any further money is goodwill. The return stays open while some units have not arrived. Raises `Problem`:
+    `not_found`, `order_state`, `not_in_order`, `invalid_body`, `refund_amount_required`, `amount_too_large`,
+    `too_many_refunds`, and as `pay_out` does."""
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
     to_come = {one.sku: one.quantity for one in approved.to_come}
@@ -345,19 +370,11 @@ def receive_return(
     before = granted_of(draft)
     _take_out(draft, received, are_returned=True)
     due, grant_number = granted_of(draft).due(before), approved.grant_number
-    if refund_amount is not None:
-        kept = {one.sku: one.amount for one in due.lines}
-        for one in due.up_to(refund_amount).lines:
-            kept[one.sku] -= one.amount
-        draft.set_lines(
-            replace(one, deducted=one.deducted + kept[one.sku]) for one in draft.order.lines if one.sku in kept
-        )
-    if amount := min(due.amount, before.ungranted) if refund_amount is None else refund_amount:
+    needs_decision = any(before.needs_decision(line) for line, _ in _lines_of(draft, received))
+    if amount := amount_for(draft, due, refund_amount, needs_decision=needs_decision):
         check_grant(draft, amount)
-        grant_number = add_grant(
-            draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number
-        ).number
-        balance(draft)
+        grant = add_grant(draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number)
+        grant_number = pay_new(draft, grant.number, to_credit=to_credit).number
     if state is approved.state:  # an event is needed for each parcel, also without a new state
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
@@ -390,3 +407,5 @@ def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool =
         replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))
         for line, quantity in _lines_of(draft, items)
     )
+    if not any(line.returning for line in draft.order.lines):
+        draft.mark_attended(PICKUP_WITHDRAWN)

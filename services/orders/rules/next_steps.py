@@ -35,6 +35,8 @@ def turns_of(found: WithParts) -> Iterator[Turn]:
     order, payment = found.order, found.payments.get(found.order.payments)
     if payment is not None and payment.state in AT_THE_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)
+    elif order.waits_for_stock:
+        yield Turn(Step.RESTOCK)
     elif order.state is OrderState.PENDING_PAYMENT:
         is_transfer = payment is not None and payment.flow is PaymentFlow.TRANSFER and payment.instructions
         yield Turn(Step.TRANSFER if is_transfer else Step.PAY, order.payments)
@@ -46,7 +48,7 @@ def turns_of(found: WithParts) -> Iterator[Turn]:
     if order.is_due_on_delivery:
         yield Turn(Step.COLLECT_CASH)
     for number, shipment in found.shipments.items():
-        if shipment.state is ShipmentState.SHIPPED:
+        if shipment.state is ShipmentState.SHIPPED and not shipment.replacements:
             yield Turn(Step.DELIVER, number)
     for number, one in found.returns.items():
         if one.waits_for is not None:

@@ -52,6 +52,8 @@ class OrderEmail(StrEnum):
     WITHDRAWAL = "order-withdrawal"
 
 
+# Each of these may be the customer's first email of an order. They contain the address, the seller and the terms.
+CONFIRMATIONS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAID)
 # These are the customer's receipts. They ask for nothing, so they are sent however late.
 _RECEIPTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID, OrderEmail.SHIPPED, OrderEmail.LINES_CANCELLED)
 
@@ -68,6 +70,8 @@ class Notice(NamedTuple):
 def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice]:
     """Return the customer's notices that a change has added. `before` is None for a new order."""
     known = set(_of_customer(before)) if before else set()
+    if before and before.order.email_changes != after.order.email_changes:
+        known = {notice for notice in known if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
     return [
         notice
         for notice in _of_customer(after)
@@ -100,6 +104,8 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
         yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number)
         if withdrawal.note:
             yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number, "closed")
+    if order.withdrawn_links:
+        yield Notice(OrderEmail.NEW_LINK, 0, str(order.withdrawn_links))
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
         yield from _of_unverified(found)
         return
@@ -122,8 +128,6 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
         yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
-    if order.withdrawn_links:
-        yield Notice(OrderEmail.NEW_LINK, 0, str(order.withdrawn_links))
     if cancelled := sum(line.cancelled for line in order.lines):
         yield Notice(OrderEmail.LINES_CANCELLED, 0, str(cancelled))
     if order.edition:
@@ -165,7 +169,7 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
     for turn in turns_of(found):
         # Only staff see a transfer arrive. And no email can ask for an address, because the contact is a part of it.
         is_for_shop = turn.step.party is Party.SHOP or turn.step in (Step.TRANSFER, Step.GIVE_ADDRESS)
-        if is_for_shop and not (turn.step is Step.SHIP and order.holds):
+        if is_for_shop and turn.step is not Step.RESTOCK and not (turn.step is Step.SHIP and order.holds):
             yield turn.step, turn.number
     if order.state in _CANCELLED and _is_past_checkout(found):
         yield CANCELLED, 0

@@ -20,7 +20,7 @@ needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -43,7 +43,7 @@ from services.orders.providers.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.records.orders import Order, Payment, Reservation, StockHeld
+from services.orders.records.orders import PAID_WITHOUT_STOCK, Order, Payment, Reservation, StockHeld
 from services.orders.rules.draft import (
     EXPIRY_JOB,
     PAYMENT_JOB,
@@ -57,6 +57,9 @@ from services.orders.rules.notifications import WITHDRAWAL
 from services.orders.rules.refund_rules import (
     REFUND_BY_HAND,
     REFUND_FAILED,
+    REFUND_INCOMPLETE,
+    deduct,
+    flag_if_underpaid,
     grant_cancelled,
     granted_of,
     has_open_grant,
@@ -87,6 +90,7 @@ HOLD_LOST: Final = "hold_lost"
 # have to write to the customer, and a weekend may pass before the customer reads it.
 PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
 
+IfSoldOut = Literal["reject", "refund", "wait"]
 _NO_ACTION: Final = {"action_url": "", "action_qr": "", "instructions": ""}
 
 
@@ -101,6 +105,8 @@ def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_u
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT:
         raise Problem("order_state", f"An order that is {order.state} cannot be paid")
+    if order.waits_for_stock:
+        raise Problem("order_state", "The money for this order has already arrived")
     if draft.now_ms >= order.expires_ms:
         raise Problem("order_state", "The time to pay this order is over")
     if order.payments >= PAYMENTS_MAX:
@@ -115,7 +121,7 @@ def reserve(draft: Draft, reservation: Reservation, limits: Mapping[bytes, int] 
     """Give an order the reservation that its next payment needs. `limits` is for `Draft.reserve`. A short reservation
     ends after `pay_within_ms`. Raises `Problem` `insufficient_stock`."""
     order = draft.order
-    if order.state is not OrderState.PENDING_PAYMENT:
+    if order.state is not OrderState.PENDING_PAYMENT or order.waits_for_stock:
         return  # `pay` refuses it
     if draft.is_sold_out:
         raise Problem("insufficient_stock", "The goods or the coupon of this order are gone: cancel it, or pay later")
@@ -213,16 +219,20 @@ def capture(draft: Draft, attempt: int) -> Payment:
     return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
 
 
-def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) -> Payment:
+def mark_paid(
+    draft: Draft, attempt: int, amount: int | None, reference: str, if_sold_out: IfSoldOut = "reject"
+) -> Payment:
     """Record that the money of a bank transfer, or the cash, has arrived. `amount` is what staff have received, in
     minor units: it must be what is due. If the order has expired or was cancelled meanwhile, the money has to be
-    refunded. Raises `Problem`: `not_found`, `order_state`, `amount_not_due`."""
+    refunded. Raises `Problem`: `not_found`, `order_state`, `amount_not_due`, `insufficient_stock`."""
     payment = draft.find(Payment, attempt)
     # The carrier may hand the cash over after the goods were returned and the order was cancelled.
     is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
     is_late = (payment.flow.may_arrive_late or is_collected) and payment.state is PaymentState.VOIDED
     if not payment.flow.is_by_hand:
         raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
+    if HoldReason.UNRESERVED in draft.order.holds:
+        raise Problem("order_state", "This order holds no goods: accept it first")
     if draft.order.is_written_off:  # late money would be refunded, though the customer has the goods
         raise Problem("order_state", "This order was written off: book the money outside the shop")
     if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
@@ -237,6 +247,12 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
         advice = advice.format(amount_text(abs(amount - due), payment.currency))
         detail = f"{amount_text(due, payment.currency)} are due: {advice}, and then mark the amount that is due"
         raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
+    if draft.is_sold_out and if_sold_out == "reject":
+        raise Problem("insufficient_stock", "The goods or the coupon are gone: set if_sold_out to wait or refund")
+    if draft.is_sold_out and if_sold_out == "wait":
+        draft.want_attention(PAID_WITHOUT_STOCK)
+        return draft.put(payment, reference=reference)
+    draft.mark_attended(PAID_WITHOUT_STOCK)
     charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
     if is_late:
         arrived_late(draft, attempt, charge)
@@ -307,7 +323,7 @@ def release(draft: Draft) -> None:
 def attend(draft: Draft, *codes: str) -> None:
     """Clear the attention codes that staff have dealt with, or all codes if none is given. A hold stays until it is
     released, and the reminder of an open grant or withdrawal until that has ended. Raises `Problem` `order_state` if
-    `codes` has one of these."""
+    `codes` has one of these. `refund_incomplete` is cleared only by name, which records a deduction."""
     if any(code in draft.order.holds for code in codes):
         raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
     reminders = (REFUND_FAILED, REFUND_BY_HAND) if has_open_grant(draft) else ()
@@ -316,7 +332,11 @@ def attend(draft: Draft, *codes: str) -> None:
     undecided = (WITHDRAWAL,) if draft.order.has_open_withdrawal else ()
     if any(code in undecided for code in codes):
         raise Problem("order_state", "The customer still waits for a decision: apply or close the withdrawal")
-    kept = (*draft.order.holds, *reminders, *undecided)
+    if PAID_WITHOUT_STOCK in codes and draft.order.waits_for_stock:
+        raise Problem("order_state", "The customer's money has arrived: mark the order as paid, or refund it")
+    if REFUND_INCOMPLETE in codes and REFUND_INCOMPLETE in draft.order.attention_codes:
+        deduct(draft, granted_of(draft).unpaid())
+    kept = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
     draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
 
 
@@ -351,6 +371,8 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
     only one such job at a time, even if webhooks trigger polls in between. `asked_ms` is the due time of the job that
     has just polled."""
     order, payment = draft.order, draft.find(Payment, attempt)
+    if order.waits_for_stock and not payment.is_unwanted:
+        return
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:
         withdraw(draft, payment)
     elif payment.poll_ms <= max(draft.now_ms, asked_ms):
@@ -400,11 +422,13 @@ def confirm(draft: Draft) -> None:
     """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent.
 
     An unreserved order takes its goods now. If they are gone, it is cancelled instead, and the caller gives the money
-    back as for any cancelled order."""
-    waiting = draft.waiting_payment
-    if waiting is not None:
+    back as for any cancelled order. With cash on delivery, it is put on hold until staff accept it."""
+    if (waiting := draft.waiting_payment) is not None:
         withdraw(draft, waiting)
-    if draft.is_sold_out:
+    if draft.order.is_unreserved and draft.order.is_due_on_delivery:
+        draft.advance(OrderEvent.PAY)
+        draft.hold(HoldReason.UNRESERVED)
+    elif draft.is_sold_out:
         draft.advance(OrderEvent.CANCEL, reason=SOLD_OUT)
         draft.set(cancel_reason=SOLD_OUT, is_cancelled_by_shop=True)
     else:
@@ -445,6 +469,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     elif any(line.cancelled or line.returned for line in draft.order.lines):  # before the money came
         unpaid = granted_of(draft).unpaid()
         grant_cancelled(draft, unpaid, min(unpaid.amount, more))
+        flag_if_underpaid(draft)
     settle(draft)
 
 

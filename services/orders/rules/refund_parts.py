@@ -1,12 +1,11 @@
 """Prices a grant, and allocates it to lines, shipping and tax rates. These functions are pure.
 
 Example: two lamps cost 100 each. One is delivered, and staff grant 30 for a scratch. If the other is cancelled, 100 are
-granted. If the scratched one is returned, 70 are granted.
+granted. If a lamp is returned, staff choose the amount, because only they know whether it is the scratched one.
 
 - A grant names lines, shipping, or neither (goodwill). Grants never exceed what was paid for a line, for shipping, or
   for the order. Whether a grant has been paid out makes no difference, but a withdrawn one does not count.
-- A grant of staff for a line reduces the next returns of that line, but not its cancellations.
-- If units are refunded while in transit and some are then lost, the refunded units count as the lost ones.
+- Cancelled and returned units are granted at their price. A manual grant is never netted against them.
 - While lost units are neither reshipped nor cancelled, no unit of their line can be refunded. Example: one of two cups
   is lost. A refund of "one cup" could mean the lost one, and cancelling it later would refund it twice.
 - Each grant is split by tax rate. All grants together return exactly the tax that was paid at each rate.
@@ -25,6 +24,7 @@ from msgspec.structs import replace
 
 from services.contracts.orders import GrantOrigin, RefundLine
 from services.contracts.prices import Taxed, by_rate, first_units, part_of, spread, whole_line
+from services.contracts.states import OrderState
 from services.orders.records.orders import Grant, Order, OrderLine
 
 
@@ -58,21 +58,26 @@ NO_PURPOSE: Final = Purpose()
 
 class Granted:
     """A snapshot of the sums of an order's grants. Provisional grants are left out, because a new grant replaces them.
-    `ungranted` is the captured money that can still be granted."""
+    `ungranted` is the captured money that can still be granted. `manual` is the money that staff have granted outside
+    cancellations and returns, by SKU, and `manual_units` the units that they named."""
 
     def __init__(self, order: Order, grants: Iterable[Grant]) -> None:
         self._order = order
         self._grants = [one for one in grants if one.is_valid and one.origin is not GrantOrigin.PROVIDER]
         self._amounts: Counter[str] = Counter()
-        units = Counter({one.sku: -one.refunded_cancelled for one in order.lines})
+        self._units, self.manual, self.manual_units = Counter[str](), Counter[str](), Counter[str]()
         for grant in self._grants:
             for line in grant.lines:
                 self._amounts[line.sku] += line.amount
-                units[line.sku] += 0 if line.is_cancelled else line.quantity
-        self._units = +units
+                self._units[line.sku] += 0 if line.is_cancelled else line.quantity
+                if grant.origin is GrantOrigin.STAFF:
+                    self.manual[line.sku] += line.amount
+                    self.manual_units[line.sku] += line.quantity
         self._shipping = less(order.quote.shipping, (part for one in self._grants for part in one.shipping))
         self.shipping_left = sum(part.gross for part in self._shipping)
         self.ungranted = order.captured - sum(one.amount for one in self._grants)
+        self._has_ended = order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED)
+        self._is_all_gone = all(line.gone == line.quantity for line in order.lines)
 
     def left(self, line: OrderLine) -> int:
         """Return the part of a line's total that can still be granted."""
@@ -80,23 +85,15 @@ class Granted:
 
     def shipped_units(self, line: OrderLine) -> int:
         """Return how many shipped units of a line were refunded."""
-        return min(self._units[line.sku] - self.open_units(line), line.shipped)
+        return min(self._units[line.sku], line.shipped)
 
-    def open_units(self, line: OrderLine) -> int:
-        """Return how many units of a line were refunded, did not arrive, and are not cancelled yet."""
-        return min(line.refunded_open, self._units[line.sku], line.open)
-
-    def units_since(self, since_ms: int) -> Counter[str]:
-        """Return, by SKU, how many shipped units the grants have named from this moment on."""
-        units: Counter[str] = Counter()
-        for grant in self._grants:
-            if grant.created_ms >= since_ms:
-                units.update({line.sku: line.quantity for line in grant.lines if not line.is_cancelled})
-        return units
+    def needs_decision(self, line: OrderLine) -> bool:
+        """Return whether an earlier grant may cover units of a line that are now returned, or cancelled as lost."""
+        return bool(self.manual[line.sku] and self.left(line) and self.ungranted)
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to grant for `count` more shipped units of a line."""
-        before = line.cancelled + self.open_units(line) + self.shipped_units(line)
+        before = self.manual_units[line.sku]
         return min(first_units(line, before + count) - first_units(line, before), self.left(line))
 
     def shippable(self, line: OrderLine) -> int:
@@ -106,48 +103,50 @@ class Granted:
             return line.open
         is_taken_back = self.ungranted and not self._order.refundable
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
-        if is_taken_back or is_reduced_to_nothing or self._units[line.sku] + line.cancelled >= line.quantity:
-            return 0
-        return line.open - self.open_units(line)
+        is_refunded = self.manual_units[line.sku] + (0 if self.ungranted else line.gone) >= line.quantity
+        return 0 if is_taken_back or is_reduced_to_nothing or is_refunded else line.open
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
         """Return all that can still be granted."""
         lines = []
         for line in self._order.lines:
             if left := self.left(line):
-                count = line.quantity - line.cancelled - self.open_units(line) - self.shipped_units(line)
+                count = line.quantity - line.cancelled - self.shipped_units(line)
                 lines.append(RefundLine(line.sku, count, left, is_cancelled))
         return Purpose(tuple(lines), self.shipping_left)
-
-    def _paid_for_gone_units(self, line: OrderLine) -> int:
-        """Return what the customer paid for the units of a line that are cancelled, returned or refunded."""
-        count = line.cancelled + self.open_units(line) + max(line.returned, self.shipped_units(line))
-        return first_units(line, count) - line.uncharged
-
-    def _unsettled(self, line: OrderLine) -> int:
-        return self._paid_for_gone_units(line) - self._amounts[line.sku] - line.deducted
 
     def due(self, before: Granted) -> Purpose:
         """Return the money for the units that were cancelled or returned since `before`."""
         lines = []
         for was, line in zip(before._order.lines, self._order.lines, strict=True):
-            price = self._paid_for_gone_units(line) - before._paid_for_gone_units(was)
-            if count := line.cancelled - was.cancelled:
-                lines.append(RefundLine(line.sku, count, min(price, self.left(line)), is_cancelled=True))
-            elif count := line.returned - was.returned:
-                count = max(0, min(count, line.returned - self.shipped_units(line)))
-                lines.append(RefundLine(line.sku, count, min(price, self._unsettled(line))))
-        return self._with_shipping(lines)
+            if (price := min(_price_of_gone(line) - _price_of_gone(was), self.left(line))) > 0:
+                lines.append(RefundLine(line.sku, line.gone - was.gone, price, line.cancelled > was.cancelled))
+        lines.sort(key=lambda line: self.manual[line.sku])  # a lower amount reduces the lines that were refunded before
+        return Purpose(tuple(lines), self.shipping_due() if self._is_all_gone else 0)
+
+    def shortfall(self, line: OrderLine) -> int:
+        """Return the price of cancelled and returned units that was neither granted for them nor deducted by staff."""
+        price = line.total - line.uncharged if self._has_ended else _price_of_gone(line)
+        return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
 
     def unpaid(self) -> Purpose:
-        """Return the money for all cancelled and returned units that is neither granted nor deducted."""
-        gone = (one for one in self._order.lines if one.cancelled or one.returned)
-        return self._with_shipping(RefundLine(one.sku, 0, self._unsettled(one)) for one in gone)
+        """Return the shortfall of the lines and of shipping, as far as it can still be granted for each."""
+        order = self._order
+        lines = (RefundLine(line.sku, 0, min(self.shortfall(line), self.left(line))) for line in order.lines)
+        shipping = self.shipping_left if self._has_ended else self.shipping_due() if self._is_all_gone else 0
+        return Purpose(tuple(line for line in lines if line.amount > 0), max(0, shipping - order.shipping_deducted))
 
-    def _with_shipping(self, lines: Iterable[RefundLine]) -> Purpose:
-        """Return the lines that have an amount, and the shipping costs if the customer keeps no unit."""
-        is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)
-        return Purpose(tuple(one for one in lines if one.amount > 0), self.shipping_left if is_all_gone else 0)
+    @property
+    def is_underpaid(self) -> bool:
+        return self.ungranted > 0 and self.unpaid().amount > 0
+
+    def shipping_due(self) -> int:
+        """Return the shipping costs that are refunded with the last unit. A withdrawal excludes the surcharge for a
+        faster method (Directive 2011/83/EU, Art. 13(2)), unless staff have already refunded that much."""
+        order, withdrawn = self._order, self._order.withdrawn_units
+        is_withdrawal = all(max(line.cancelled, withdrawn[line.sku]) >= line.quantity for line in order.lines)
+        manual = sum(Purpose.of(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
+        return max(0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual) if is_withdrawal else 0))
 
     def split(self, amount: int, purpose: Purpose, beside: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
         """Return `shipping` and `by_rate` of a new grant. `beside` are the provisional grants that stay valid.
@@ -165,6 +164,10 @@ class Granted:
             line = lines[one.sku]
             named.append(part_of(whole_line(line), line.total - self.left(line), one.amount))
         return shipping, taken_from(left, amount, named if order.captured >= order.owed else ())
+
+
+def _price_of_gone(line: OrderLine) -> int:
+    return first_units(line, line.gone) - line.uncharged
 
 
 def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:

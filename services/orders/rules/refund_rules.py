@@ -9,6 +9,8 @@ Staff pay it as store credit. The order now has one grant, one credit note, and 
 3. If that refund fails, or the customer paid by transfer or in cash, the grant is open. Staff pay it or withdraw it.
 4. Money that the customer got through a lost dispute or the provider's dashboard is set against the outstanding
    grants, the oldest first. Any remainder is set against later grants.
+5. If cancelled or returned goods are granted less than their price, either staff have decided so, which is recorded as
+   a deduction, or the order needs attention.
 
 A refund in the dashboard needs a credit note even if there is no grant to set it against. Its remainder therefore has a
 *provisional* grant, which is withdrawn when a later grant takes the money.
@@ -16,6 +18,7 @@ A refund in the dashboard needs a credit note even if there is no grant to set i
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -42,6 +45,7 @@ OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # no person 
 # Attention codes. They stay until no grant is open.
 REFUND_FAILED: Final = "refund_failed"
 REFUND_BY_HAND: Final = "refund_by_hand"
+REFUND_INCOMPLETE: Final = "refund_incomplete"  # the attention code of rule 5
 
 
 def granted_of(draft: Draft) -> Granted:
@@ -82,7 +86,11 @@ def refund(
     elif amount is None:
         amount, purpose = granted.ungranted, granted.everything(is_cancelled=False)
     check_grant(draft, amount)
-    number = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number
+    return pay_new(draft, add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number, to_credit=to_credit)
+
+
+def pay_new(draft: Draft, number: int, *, to_credit: bool) -> Grant:
+    """Refund a grant that was just added. Raises `Problem` as `pay_out` does."""
     set_off(draft)
     if to_credit and draft.grants[number].outstanding:
         pay_out(draft, number, Payout.STORE_CREDIT)
@@ -137,6 +145,36 @@ def check_grant(draft: Draft, amount: int) -> None:
         raise field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")
 
 
+def amount_for(draft: Draft, due: Purpose, chosen: int | None, *, needs_decision: bool) -> int:
+    """Return the amount to grant for cancelled or returned goods, and record a deduction if staff have `chosen` less
+    than is `due`. Raises `Problem` `refund_amount_required`."""
+    if chosen is not None:
+        deduct(draft, due, chosen)
+        balance(draft)
+        return chosen
+    if needs_decision:
+        price = amount_text(due.amount, draft.order.currency)
+        detail = f"An earlier refund may cover these units. Send refund_amount: {price} is due if it does not"
+        raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
+    return min(due.amount, granted_of(draft).ungranted)
+
+
+def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
+    """Record the decision of staff that only `granted` of `due` is refunded. Call this before adding the grant."""
+    order, paid, sums = draft.order, due.up_to(granted), granted_of(draft)
+    kept = Counter({line.sku: line.amount for line in due.lines})
+    # A decision on all that is left of a line also covers the part of its price that manual grants have used up.
+    kept |= Counter({line.sku: sums.shortfall(line) for line in order.lines if 0 < sums.left(line) == kept[line.sku]})
+    kept.subtract({line.sku: line.amount for line in paid.lines})
+    draft.set_lines(replace(line, deducted=line.deducted + kept[line.sku]) for line in order.lines)
+    draft.set(shipping_deducted=order.shipping_deducted + due.shipping - paid.shipping)
+
+
+def flag_if_underpaid(draft: Draft) -> None:
+    if granted_of(draft).is_underpaid:
+        draft.want_attention(REFUND_INCOMPLETE)
+
+
 def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
     """Grant `amount` for cancelled goods, as far as captured money is left, and refund it."""
     if (amount := min(amount, granted_of(draft).ungranted)) > 0:
@@ -161,15 +199,18 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
     grant replaces it. Raises `Problem`: `not_found`, `order_state`."""
     grant = _outstanding(draft, number)
     withdrawn = draft.move(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
+    if grant.origin is GrantOrigin.STAFF:  # earlier deductions may have relied on it
+        draft.set_lines(replace(line, deducted=0) for line in draft.order.lines)
+        draft.set(shipping_deducted=0)
+    else:
+        deduct(draft, Purpose.of(grant), grant.paid_out + grant.set_off)
     if kept := grant.paid_out + grant.set_off:
         for one in [one for one in draft.refunds.values() if one.grant == number]:
             draft.put(one, grant=draft.order.grants + 1)
         purpose = replace(Purpose.of(grant), lines=tuple(replace(one, quantity=0) for one in grant.lines))
         same = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
         add_grant(draft, grant.origin, kept, grant.reason, purpose, **same)
-    units = granted_of(draft).units_since(0)  # a lost unit no longer counts as refunded
-    lost = (one for one in draft.order.lines if one.refunded_cancelled > units[one.sku])
-    draft.set_lines(replace(one, refunded_cancelled=units[one.sku]) for one in lost)
+    flag_if_underpaid(draft)
     balance(draft)
     settle(draft)
     return withdrawn
@@ -186,6 +227,8 @@ def balance(draft: Draft) -> None:
             _pay(draft, grant, RefundEvent.REQUEST)
     if not has_open_grant(draft):
         draft.mark_attended(REFUND_FAILED, REFUND_BY_HAND)
+    if REFUND_INCOMPLETE in draft.order.attention_codes and not granted_of(draft).is_underpaid:
+        draft.mark_attended(REFUND_INCOMPLETE)
 
 
 def has_open_grant(draft: Draft) -> bool:

@@ -45,13 +45,14 @@ def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
 
 def decides_on_money(before: FullOrder, draft: Draft) -> bool:
     """Return whether a change moves money, changes what is owed, writes goods off, or removes a warning. Each customer
-    may cancel, so the refund of a cancellation does not count."""
+    may cancel, so the refund of a cancellation before the handover does not count."""
     old, new = before.order, draft.order
     is_cancelled = new.state is OrderState.CANCELLING and old.state is not OrderState.CANCELLING
     is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds
     return (
-        _figures(old) != _figures(new)
-        or (is_refund_changed and not is_cancelled)
+        (_figures(old), old.waits_for_stock) != (_figures(new), new.waits_for_stock)
+        or (is_refund_changed and (old.is_handed_over or not is_cancelled))
+        or any(parcel.replacements for number, parcel in draft.shipments.items() if number > old.shipments)
         or any(line.shipped < was.shipped for was, line in zip(old.lines, new.lines, strict=True))
         or not set(old.attention_codes) <= set(new.attention_codes)
     )
@@ -59,4 +60,4 @@ def decides_on_money(before: FullOrder, draft: Draft) -> bool:
 
 def _figures(order: Order) -> tuple[object, ...]:
     goods = [(line.cancelled, line.returned, line.written_off) for line in order.lines]
-    return order.captured, order.disputes, order.is_written_off, order.is_cancelled_by_shop, goods
+    return order.captured, order.disputes, order.is_written_off, order.is_cancelled_by_shop, order.email_changes, goods

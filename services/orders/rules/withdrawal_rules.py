@@ -4,8 +4,8 @@ Example: a customer withdraws from an order of two cups, of which one is shipped
 and the return of the first is approved. When it arrives, it is refunded with the shipping costs (`refund_parts.py`).
 
 1. A withdrawal is a declaration, so it is recorded in any state of the order. Only its consequence is decided.
-2. The customer's own withdrawal is applied at once. If the period may have ended, or a rule of cancellations or returns
-   refuses, it is left to staff, and unshipped goods are put on hold.
+2. The customer's own withdrawal is applied at once. If the period may have ended, the warehouse has the order, or a
+   rule of cancellations or returns refuses, it is left to staff, and unshipped goods are put on hold.
 3. Anybody else may have sent one that came without the order's link or a sign-in. It changes nothing and holds nothing
    until the customer confirms it or staff apply it.
 """
@@ -28,7 +28,6 @@ PENDING: Final = "withdrawal"  # an attention code. The owner's email lists it u
 # Each withdrawal sends an email, and together they add up to 75 KB to the order's record. Each source has its own
 # limit, so a stranger cannot use up the customer's. Their first withdrawal from the whole order is accepted beyond it.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
-_REPEAT_MS: Final = 3600_000  # the same content within this time is a form that was sent twice
 _PERIOD_MS: Final = 14 * 24 * 3600_000  # the shortest period that the law allows, from the arrival of the last parcel
 _ACTIVE: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
 
@@ -39,30 +38,26 @@ def withdrawable(order: Order) -> tuple[LineItem, ...]:
     return tuple(LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable))
 
 
-def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
+def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff: bool, reason: str = "") -> Withdrawal:
     """Record the customer's withdrawal from `items`, or from the whole order if there are none, and apply it if
-    possible. Return the earlier one if it is a repetition. Raises `Problem`: `not_in_order`, `invalid_body`,
-    `too_many_withdrawals`."""
+    possible. Return an earlier withdrawal from the whole order if this one adds nothing to it. Raises `Problem`:
+    `not_in_order`, `invalid_body`, `too_many_withdrawals`."""
     source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
     own = [one for one in draft.order.withdrawals if one.source is source]
-    for one in reversed(own):
-        is_recent = draft.now_ms < one.received_ms + _REPEAT_MS
-        if one.quantities == quantities and (is_recent or (not items and len(own) >= _LIMITS[source])):
-            return one
+    if not items and (earlier := next((old for old in reversed(own) if not old.quantities), None)):
+        is_settled = earlier.state is WithdrawalState.APPLIED and not withdrawable(draft.order)
+        if earlier.state is WithdrawalState.OPEN or is_settled or len(own) >= _LIMITS[source]:
+            return earlier
     _check_units(draft, items)
     if items:
         _check_limit(draft, source)
-    return _apply_or_refer(draft, _add(draft, source, draft.now_ms, name, quantities=quantities), needs_staff)
+    return _apply_or_refer(draft, _add(draft, source, draft.now_ms, name, reason, quantities=quantities), needs_staff)
 
 
 def record_unconfirmed(
     draft: Draft, source: WithdrawalSource, received_ms: int, name: str, email: str, items: str
 ) -> None:
-    """Record a withdrawal of rule 3, unless it is a repetition. Raises `Problem` `too_many_withdrawals`."""
-    for one in draft.order.withdrawals:
-        is_same = all(map(draft.is_same_text, (one.name, one.email, one.items), (name, email, items)))
-        if is_same and abs(received_ms - one.received_ms) < _REPEAT_MS:
-            return
+    """Record a withdrawal of rule 3. Raises `Problem` `too_many_withdrawals`."""
     _check_limit(draft, source)
     _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
     draft.want_attention(PENDING)
@@ -109,11 +104,13 @@ def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
         raise Problem("too_many_withdrawals", "Withdraw from the whole order, or write to the shop")
 
 
-def _add(draft: Draft, source: WithdrawalSource, received_ms: int, name: str, **more: Any) -> Withdrawal:
+def _add(
+    draft: Draft, source: WithdrawalSource, received_ms: int, name: str, reason: str = "", **more: Any
+) -> Withdrawal:
     number = len(draft.order.withdrawals) + 1
     new = Withdrawal(number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), **more)
     draft.set(withdrawals=(*draft.order.withdrawals, new))
-    draft.add_event("order.withdrawal_received")
+    draft.add_event("order.withdrawal_received", **({"reason": reason} if reason else {}))
     return new
 
 
@@ -130,7 +127,8 @@ def _apply_or_refer(draft: Draft, one: Withdrawal, needs_staff: bool) -> Withdra
     """Apply rule 2."""
     is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
     may_be_late = is_shipped and all(one.received_ms > p.updated_ms + _PERIOD_MS for p in draft.shipments.values())
-    if needs_staff or may_be_late or not draft.allows(lambda trial: _cancel_and_return(trial, one)):
+    needs_staff = needs_staff or may_be_late or draft.order.is_handed_over
+    if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, one)):
         return _decide(draft, one, WithdrawalState.OPEN)
     _cancel_and_return(draft, one)
     return _decide(draft, one, WithdrawalState.APPLIED)
@@ -159,6 +157,8 @@ def _cancel_and_return(draft: Draft, one: Withdrawal) -> None:
         cancellation_rules.cancel_lines(draft, tuple(LineItem(line.sku, n) for line, n in unshipped), "", in_stock)
     if back:
         fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, back, "").number, "")
+        if order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines):
+            draft.want_attention(fulfilment_rules.PICKUP_WITHDRAWN)
 
 
 def _decide(draft: Draft, one: Withdrawal, state: WithdrawalState) -> Withdrawal:

@@ -377,7 +377,7 @@ class OrderIndex:
                 marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]
 
         paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
-        keys = [part_key("payment", order.id, order.live_payment) for order in paying]
+        keys = [part_key("payment", order.id, order.live_payment) for order in paying if not order.waits_for_stock]
         for payment in await read_values(self._store, keys, decode_payment):
             if payment.flow is PaymentFlow.TRANSFER and payment.state is PaymentState.REQUIRES_ACTION:
                 marks[payment.order_id] |= BITS[WaitsFor.TRANSFER]

@@ -5,16 +5,18 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import kvstore
 from services.contracts.currencies import decimal_text
-from services.contracts.orders import ContactBody, LineItem
+from services.contracts.orders import LineItem
+from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import readable
 from services.orders.records.products import decode_item, item_key
-from services.orders.records.restores import Restore, read_restore
-from services.orders.rules.actions import packing_slip_of
+from services.orders.records.restores import Restore
+from services.orders.rules import withdrawal_rules
+from services.orders.rules.actions import to_pack
 from services.orders.rules.draft import FullOrder
 from services.shared.spreadsheets import without_formulas
 from services.shared.store.ids import now_ms
@@ -23,17 +25,16 @@ _ADDRESS: Final = ("name", "line1", "line2", "postal_code", "city", "district", 
 COLUMNS: Final = ("order", *_ADDRESS, "phone", "email", "shipping_method", "weight_g", "cash_on_delivery", "currency")
 
 
-async def parcel_rows(
-    store: kvstore.Client, orders: Sequence[FullOrder], contacts: Mapping[int, ContactBody]
-) -> list[list[str]]:
+async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restore: Restore) -> list[list[str]]:
     """Return a row for each order whose goods a carrier can take now. Weights are those of the catalogue today."""
-    restore = await read_restore(store)
-    parcels = [(found.order, lines) for found in orders if (lines := _for_carrier(found, restore))]
+    contacts = await read_contacts(store, [found.order.id for found in orders])
+    parcels = [(found.order, lines) for found in orders if (lines := for_carrier(found, now_ms(), restore))]
     records = await store.get_many(map(item_key, {line.sku for _, lines in parcels for line in lines}))
     weights_g = {item.sku: item.weight_g for item in await readable(store, records, decode_item)}
     rows = []
     for order, lines in parcels:
-        contact = contacts[order.id]
+        if (contact := contacts.get(order.id)) is None:
+            continue
         row = [
             order.number,
             *(getattr(contact.ship_to, name) for name in _ADDRESS),
@@ -48,15 +49,15 @@ async def parcel_rows(
     return rows
 
 
-def _for_carrier(found: FullOrder, restore: Restore) -> list[LineItem]:
-    slip = packing_slip_of(found, None, now_ms(), restore)
-    if slip.is_shipped or found.order.quote.is_pickup:
+def for_carrier(found: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
+    """Return the units that the export covers. An unconfirmed withdrawal does not matter, as anybody can send one."""
+    if found.order.quote.is_pickup or set(found.order.attention_codes) - {withdrawal_rules.PENDING}:
         return []
     # Nobody has recorded what the carrier collects for an earlier parcel, so the amount for this one is unknown.
     if found.order.is_due_on_delivery and any(line.shipped and line.needs_shipping for line in found.order.lines):
         return []
     physical = {line.sku for line in found.order.lines if line.needs_shipping}
-    return [line for line in slip.lines if line.sku in physical]
+    return [line for line in to_pack(found, at_ms, restore) if line.sku in physical]
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:

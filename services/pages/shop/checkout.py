@@ -173,7 +173,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
             visit.say(N_("Your order is placed, but the address could not be saved in your account."))
     if order.total and order.state is not OrderState.CONFIRMED:
         if "payment" in body:
-            return await after_paying(visit, order.id, 1, wait_s=0, is_unreserved=order.is_unreserved)
+            return await after_paying(visit, order.id, 1, wait_s=0)
         visit.say(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
 

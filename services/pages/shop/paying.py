@@ -17,7 +17,7 @@ from aiohttp import web
 
 from services.contracts import credit
 from services.contracts.orders import OrderBody, PaymentBody, PaymentFlow, PaymentMethodBody
-from services.contracts.states import OrderState, PaymentState
+from services.contracts.states import PaymentState
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import redirect
@@ -91,7 +91,7 @@ async def unpaid_order(visit: Visit) -> OrderBody | None:
     if not visit.memory.last_order or not (visit.has_token or visit.order_token(visit.memory.last_order)):
         return None
     order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
-    if order is not None and order.state is OrderState.PENDING_PAYMENT:
+    if order is not None and order.expires_at:
         return order
     visit.memory.last_order = 0
     return None
@@ -112,13 +112,12 @@ async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Re
         release.cancel()
 
 
-async def after_paying(visit: Visit, order_id: int, attempt: int, *, wait_s: int, is_unreserved: bool = False) -> str:
-    """Return the address of the next page of a customer who has begun a payment. If the order `is_unreserved`, that is
-    the order's page, which says so before the customer pays."""
+async def after_paying(visit: Visit, order_id: int, attempt: int, *, wait_s: int) -> str:
+    """Return the address of the next page of a customer who has begun a payment."""
     payment = await _result(visit, order_id, attempt, wait_s)
     if payment is not None and payment.state is PaymentState.FAILED:
         visit.memory.notice = ""  # the order's page says what has happened
-    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) and not is_unreserved else ''}"
+    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) else ''}"
 
 
 def _bank_address(payment: PaymentBody | None) -> str:

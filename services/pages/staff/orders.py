@@ -9,7 +9,16 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts import credit
-from services.contracts.orders import NoteBody, OrderBody, OrderListBody, PaymentMethodBody, Payout, ProofBody, is_guest
+from services.contracts.orders import (
+    NoteBody,
+    OrderBody,
+    OrderListBody,
+    PaymentBody,
+    PaymentMethodBody,
+    Payout,
+    ProofBody,
+    is_guest,
+)
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages import withdrawals
@@ -89,8 +98,7 @@ async def show_orders(visit: Visit) -> View:
 
 
 def _is_unpaid(order: OrderBody) -> bool:
-    is_cash_due = order.payment_status == "due_on_delivery" and order.fulfilment_status == "none"
-    return order.state is OrderState.PENDING_PAYMENT or is_cash_due
+    return bool(order.expires_at) or (order.payment_status == "due_on_delivery" and order.fulfilment_status == "none")
 
 
 async def cancel_unpaid(visit: Visit) -> None:
@@ -146,6 +154,10 @@ def _money(visit: Visit, name: str = "amount") -> int:
     return visit.amount(name, visit.text("currency"))
 
 
+def _refund_amount(visit: Visit) -> dict[str, Any]:
+    return {"refund_amount": _money(visit, "refund_amount")} if visit.text("refund_amount") else {}
+
+
 def _part(visit: Visit, kind: str, verb: str) -> str:
     return order_path(visit, f"/{kind}/{visit.name('number')}/{verb}")
 
@@ -157,8 +169,10 @@ async def capture(visit: Visit) -> None:
 
 async def mark_paid(visit: Visit) -> None:
     body = {"amount": _money(visit), "reference": visit.text("reference")}
-    await visit.command(_part(visit, "payments", "mark-paid"), body)
-    visit.say(N_("The payment is marked as paid."))
+    body["if_sold_out"] = visit.text("if_sold_out") or "reject"
+    payment = (await visit.command(_part(visit, "payments", "mark-paid"), body)).decoded(PaymentBody)
+    if payment.captured:
+        visit.say(N_("The payment is marked as paid."))
 
 
 async def accept_late(visit: Visit) -> None:
@@ -193,6 +207,16 @@ async def ship(visit: Visit) -> None:
     visit.say(N_("Marked as shipped."))
 
 
+async def send_replacement(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/replacements"), {"lines": visit.quantities(), **tracking_of(visit)})
+    visit.say(N_("Marked as shipped."))
+
+
+async def correct_email(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/email"), {"email": visit.text("email")})
+    visit.say(N_("The link no longer works. The guest gets a new one by email."))
+
+
 async def hold(visit: Visit) -> None:
     await visit.command(order_path(visit, "/hold"))
     visit.say(N_("The order is on hold. Say why in a note."))
@@ -224,9 +248,8 @@ async def deliver(visit: Visit) -> None:
 
 
 async def lose(visit: Visit) -> None:
-    await visit.command(
-        _part(visit, "shipments", "lose"), {"lines": visit.quantities(), "reason": visit.text("reason")}
-    )
+    lines = None if "whole" in visit.form else visit.quantities()
+    await visit.command(_part(visit, "shipments", "lose"), {"lines": lines, "reason": visit.text("reason")})
     visit.say(N_("The units are marked as lost. Ship them again, or cancel them."))
 
 
@@ -239,7 +262,7 @@ async def take_back(visit: Visit) -> None:
 async def cancel_lines(visit: Visit) -> None:
     restocked = visit.quantities("restocked", may_be_none=True)
     body = {"lines": visit.quantities(), "restocked": restocked, "reason": visit.text("reason")}
-    await visit.command(order_path(visit, "/cancel-lines"), body)
+    await visit.command(order_path(visit, "/cancel-lines"), body | _refund_amount(visit))
     visit.say(N_("Items cancelled."))
 
 
@@ -273,9 +296,9 @@ async def receive(visit: Visit) -> None:
         "received": visit.quantities(),
         "restocked": restocked,
         "note": visit.text("note") or None,
+        "to_credit": "to_credit" in visit.form,
+        **_refund_amount(visit),
     }
-    if visit.text("refund_amount"):
-        body["refund_amount"] = _money(visit, "refund_amount")
     await visit.command(_part(visit, "returns", "receive"), body)
     visit.say(N_("Return received."))
 
@@ -316,6 +339,8 @@ _ACTIONS: Final[dict[str, Action]] = {
     "block-email": block_email,
     "unblock-email": unblock_email,
     "ship": ship,
+    "replace": send_replacement,
+    "email": correct_email,
     "tracking": change_tracking,
     "deliver": deliver,
     "lose": lose,

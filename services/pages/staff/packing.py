@@ -12,10 +12,12 @@ from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
 from services.contracts.shop import RestoreBody
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
+from services.pages.staff.bulk_shipping import FILE_BYTES_MAX, Parcel, read_parcels, ship_parcels
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
+from services.shared.store.ids import parse_order_number
 
 _ORDERS_SHOWN: Final = 25
 
@@ -32,7 +34,7 @@ async def show_packing(visit: Visit) -> View:
 
 async def export(visit: Visit) -> web.Response:
     """Download the orders to ship. The file's name says if more follow."""
-    reply = await visit.orders.send("GET", "/v1/shipping-export")
+    reply = await visit.orders.send("GET", "/v1/shipping-export", is_large=True)
     name = "oldest-orders-to-ship" if NEXT_CURSOR in reply.headers else "orders-to-ship"
     headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
     return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
@@ -46,6 +48,21 @@ def tracking_of(visit: Visit) -> dict[str, str | None]:
 async def ship_all(visit: Visit) -> None:
     await visit.command(f"/v1/orders/{visit.number('order')}/shipments", tracking_of(visit))
     visit.say(N_("Marked as shipped."))
+
+
+async def import_tracking(visit: Visit) -> web.Response:
+    return await ship_parcels(visit, read_parcels(b"".join(visit.uploads[:1]), visit.text("carrier")))
+
+
+async def with_selected(visit: Visit) -> web.Response | str:
+    """Ship the selected orders, or show their packing slips. A checkbox contains the order's version."""
+    ids = {name: parse_order_number(name.removeprefix("order:")) for name in visit.form if name.startswith("order:")}
+    parcels = [Parcel("", order_id, version=visit.header_value(name)) for name, order_id in ids.items() if order_id]
+    if not parcels:
+        raise Refusal("nothing_selected")
+    if visit.text("then") == "ship":
+        return await ship_parcels(visit, parcels)
+    return "/staff/packing/slips?" + "&".join(f"order={parcel.order_id}" for parcel in parcels)
 
 
 async def show_slips(visit: Visit) -> View:
@@ -71,6 +88,12 @@ def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
 
 
 PAGES: Final = [
-    Page("/staff/packing", show_packing, Who.STAFF, {"ship": ship_all, "export": export}),
+    Page(
+        "/staff/packing",
+        show_packing,
+        Who.STAFF,
+        {"ship": ship_all, "export": export, "import": import_tracking, "selected": with_selected},
+        upload_bytes_max=FILE_BYTES_MAX,
+    ),
     Page("/staff/packing/slips", show_slips, Who.STAFF),
 ]

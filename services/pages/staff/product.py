@@ -136,7 +136,7 @@ async def save(visit: Visit) -> str:
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
     form, known = ProductForm(visit, stored), {(key_of(stored, one), one.sku) for one in stored.variants}
-    changed = [row for row in form.rows if row.delta]
+    changed = [row for row in form.rows if row.delta or row.on_shelf is not None]
     of_new = [row for row in changed if (row.key, row.variant.sku) not in known]
     for row in of_new:
         if row.delta < 0:
@@ -183,17 +183,23 @@ async def save(visit: Visit) -> str:
 
 
 async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
-    body = {"delta": row.delta, "reason": visit.text("reason") or visit.reader.text(N_("Changed in the back office"))}
+    reason = visit.text("reason") or visit.reader.text(N_("Changed in the back office"))
+    body: dict[str, object]
+    if row.on_shelf is None:
+        field, path, body = "delta", f"{sku_path(row.variant.sku)}/stock", {"delta": row.delta}
+    else:
+        field, path = "on_shelf", "/v1/stock/counts"
+        body = {"counts": [{"sku": row.variant.sku, "on_shelf": row.on_shelf}]}
     headers = {"Idempotency-Key": f"{stock_key}-stock{row.key}"}
     try:
-        await visit.orders.send("POST", f"{sku_path(row.variant.sku)}/stock", body, headers=headers)
+        await visit.orders.send("POST", path, body | {"reason": reason}, headers=headers)
     except Refusal as refusal:
-        if any(error.pointer == "/delta" for error in refusal.errors):
-            refusal.errors = wrong_field(f"delta{row.key}", "invalid_value").errors
+        if any(error.pointer in ("/delta", "/counts/0/on_shelf") for error in refusal.errors):
+            refusal.errors = wrong_field(field + row.key, "invalid_value").errors
         if refusal.code == "idempotency_key_reused":  # an earlier copy of the form has changed this stock
-            del visit.form[f"delta{row.key}"]
+            del visit.form[field + row.key]
         raise
-    del visit.form[f"delta{row.key}"]
+    del visit.form[field + row.key]
 
 
 async def _add_images(visit: Visit, product_id: int) -> None:

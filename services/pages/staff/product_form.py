@@ -87,6 +87,7 @@ class Row:
     key: str
     delta: int = 0
     made_by: str = ""
+    on_shelf: int | None = None
 
 
 class ProductForm:
@@ -206,7 +207,10 @@ class ProductForm:
             needs_shipping=f"no_shipping{key}" not in visit.form,
             net_quantity=net_quantity,
         )
-        return Row(variant, key, visit.number(f"delta{key}", 0))
+        on_shelf = visit.number(f"on_shelf{key}") if visit.text(f"on_shelf{key}") else None
+        if (delta := visit.number(f"delta{key}", 0)) and on_shelf is not None:
+            raise wrong_field(f"delta{key}", "count_and_delta")
+        return Row(variant, key, delta, on_shelf=on_shelf)
 
     def _read_options(self) -> dict[int, str]:
         """Return the names of the options by their place in the form, and make the variants for new values."""

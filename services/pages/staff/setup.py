@@ -102,7 +102,7 @@ async def remove_logo(visit: Visit) -> None:
 
 
 async def save_budget(visit: Visit) -> None:
-    body = {name: visit.number(name) for name in Budget.__struct_fields__}
+    body = {name: visit.number(name) for name in ("stock_percent", "emails_per_hour")}
     await visit.orders.send("PUT", f"{_SHOP}/unpaid-budget", body)
     visit.say(N_("Your changes have been saved."))
 

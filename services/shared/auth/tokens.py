@@ -89,6 +89,7 @@ class Caller(NamedTuple):
     api_key: str = ""  # the name of the key. `user_id` is then its id
     scopes: tuple[Scope, ...] = ()
     signed_in_s: int = 0
+    link_number: float = math.inf  # of a guest's token
 
     @property
     def is_staff(self) -> bool:

@@ -106,7 +106,7 @@ class Leavers:
 
     async def _buy(self, sku: str, token: str, address: dict[str, str]) -> None:
         """Order and pay, so that the erasure meets an order that is under way."""
-        allowed = ("insufficient_stock", "unpaid_budget", "order_state")
+        allowed = ("insufficient_stock", "order_state")
         more: dict[str, Any] = {"token": token, "headers": address, "allowed": allowed}
         send = self._chance.choice(self._orders).send
         with suppress(Refused, GaveUp):

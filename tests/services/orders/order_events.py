@@ -22,7 +22,7 @@ COUNTERS = {"on_hand": ["on_hand"], "reserved": ["reserved"], "total": ["on_hand
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return the writes of a draft. Fail if the order or one of its parts looks different without an event."""
-    operations, before = draft.operations(), draft._before
+    operations, before = draft.operations(), draft.before
     records = (
         kvstore.Record(unstable.append_key(one.prefix, 1), one.value, 1, 1, 1)
         for one in operations

@@ -29,11 +29,12 @@ _STAFF_FILES = re.compile(r"staff/|owner-summary|^test\.txt|second.factor|wrong-
 # The codes of refusals and of errors in fields that only the back office gets.
 _STAFF_CODES = """
     sku_taken handle_taken no_variants product_too_large category_taken category_not_empty too_many_categories
+    refund_amount_required invalid_tracking_file nothing_selected
     invalid_file import_running invalid_picture refund_unclear own_account email_not_confirmed last_admin admin_account
     too_many_reissues documents_waiting limit_below_uses stock_too_large restore_changed order_held not_paid
     no_delivery_address too_many_notes amount_not_due no_enrolment invalid_name invalid_percent invalid_countries
     rate_twice taxed_export period_too_long needs_home_tax percent_or_amount ends_too_early invalid_code code_taken
-    needs_tax_id duplicate too_many_variants stock_of_variants other_digits too_many_api_keys no_scope
+    needs_tax_id duplicate too_many_variants stock_of_variants count_and_delta other_digits too_many_api_keys no_scope
     refund_outstanding no_such_product too_many_featured days_reversed pickup_abroad needs_responsible_person
     invalid_net_quantity
 """
@@ -44,6 +45,20 @@ _STAFF_WORDING = {
     *(text for event, text in wording.ORDER_EVENTS.items() if event in wording.EVENTS_FOR_STAFF),
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
 }
+# Owners may have copied the email templates of an earlier release, which must keep their translations.
+_RETIRED = [
+    (
+        "These goods are not reserved for you. If they are sold out when your payment arrives, "
+        "we cancel the order and refund you in full.",
+        "order-payment-due.txt",
+    ),
+    ("See the order page", "order-withdrawal.txt"),
+    (
+        "Unpaid orders kept a customer from buying, or there were so many that some expired early. Cancel those that"
+        " look fake.",
+        "owner-summary.txt",
+    ),
+]
 
 
 def _marked(folder: str) -> list[tuple[str, str]]:
@@ -58,6 +73,7 @@ def messages() -> dict[Path, dict[str, str]]:
     """Return the texts of each folder of catalogues, each with a file that has it."""
     marked = _marked("services/pages") + _marked("services/shared/emails/templates")
     marked += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
+    marked += _RETIRED
     customers = {
         text: file
         for text, file in marked

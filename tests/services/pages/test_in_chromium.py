@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from collections.abc import Iterator
 
@@ -17,6 +18,7 @@ from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
+IN_BERLIN = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
 SALES_MAX = 5  # on a very busy machine, the units may be gone before the browser has pressed the button
 # Only the faults come back from the browser: the whole result of axe is large.
@@ -182,7 +184,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     assert page.evaluate("document.documentElement.scrollWidth") <= NARROW["width"]
     message = page.locator("article", has_text="Eingangsbestätigung Ihres Widerrufs")
     block_until(lambda: page.goto(f"/demo/emails?to={email}") and message.count())
-    assert re.search(r"Grete Weiß.*Eingegangen am: .*\d\d:\d\d", message.inner_text(), re.DOTALL)
+    assert re.search(r"Gesamte Bestellung.*Eingegangen am: .*\d\d:\d\d", message.inner_text(), re.DOTALL)
     message.locator("a[href*='token=']").first.click()
     guest.press("Widerruf bestätigen")
     sees("#sums", "Erstattet 25,00 €")
@@ -193,6 +195,57 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     sees("#sums", f"Erstattet {total}")
     audit = shop.audit()
     assert audit.returncode == 0, audit.stdout + audit.stderr
+
+
+def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
+    guest, staff = Person(shop.window(java_script_enabled=False), has_script=False), Person(shop.window())
+    journeys.sign_in(staff, shop)
+    page = staff.page
+    page.goto("/staff/variant?sku=demo-cup")
+    staff.type({"Quantity to add": "20", "Reason": "A delivery"})
+    staff.press("Save")
+    for index in range(20):
+        guest.page.context.clear_cookies()
+        guest.page.goto("/products/demo-cup")
+        guest.press("Add to cart")
+        guest.page.goto("/checkout")
+        guest.type({"Email": f"bulk-{index}@example.com", **IN_BERLIN})
+        guest.choose_card("Pays at once")
+        journeys.order(guest)
+    guest.sees("#state", "Confirmed")
+
+    page.goto("/staff/packing")
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Export addresses as CSV").click()
+    exported = csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines())
+    rows = [f"{row['order']};0034{index:016}" for index, row in enumerate(exported) if row["email"].startswith("bulk-")]
+    guest.unfold("Cancel order")
+    guest.press("Yes, cancel order")
+    guest.sees("#waits", "whether the parcel can still be stopped")
+    content = "\r\n".join(["Sendungsreferenz;Sendungsnummer", *rows, "Rücksendung;1"]).encode("cp1252")
+    for shipped in (20, 0):
+        page.goto("/staff/packing")
+        page.get_by_label("CSV file").set_input_files({"name": "dhl.csv", "mimeType": "text/csv", "buffer": content})
+        staff.type({"Carrier": "DHL"}, page.locator("#import"))
+        page.locator("#import button").click()
+        expect(page.locator("#shipped")).to_contain_text(f": {shipped} of 21")
+    guest.sees("#shipment-1", "DHL")
+    page.goto(guest.page.url.replace("/orders", "/staff/orders"))
+    staff.press("Confirm withdrawal")
+    staff.sees("#return-1", "Approved")
+
+
+def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: Running) -> None:
+    guest = Person(shop.window())
+    journeys.find(guest, "demo-cup", 1)
+    guest.press("Go to checkout")
+    guest.type({"Email": "pickup@example.com", **IN_BERLIN})
+    guest.choose_card("Test payment page")
+    for method, title in (("pickup", "Billing"), ("Express", "Delivery"), ("pickup", "Billing")):
+        guest.page.get_by_role("radio", name=method).check()
+        expect(guest.page.locator("#address-card h2")).to_have_text(f"{title} address")
+    expect(guest.page.locator("[name=line1]")).to_have_value(IN_BERLIN["Street"])
+    expect(guest.page.get_by_role("radio", name="Test payment page")).to_be_checked()
 
 
 def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: Running) -> None:

@@ -218,7 +218,7 @@ async def cancelled_and_not_granted(it: Damaged) -> str:
     return it.order("cancelled")
 
 
-@damage("grant_missing")
+@damage("grant_too_small")
 async def a_paid_unit_is_cancelled_and_not_granted(it: Damaged) -> str:
     return await it.line("lost parcel", cancelled=1)
 
@@ -326,8 +326,8 @@ async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
 
 @damage("unpaid_counts")
 async def cash_on_delivery_that_is_counted_without_an_order(it: Damaged) -> str:
-    await it.put("orders/unpaid/count/shop", 1000)
-    return "orders/unpaid/count/shop"
+    await it.put("orders/unpaid/count/product/unordered", 1000)
+    return "orders/unpaid/count/product/unordered"
 
 
 @damage("live_payment")

@@ -10,7 +10,7 @@ from services.admin.audit.findings import Difference, Findings, declare
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 from services.admin.audit.view import View
 from services.contracts.orders import is_guest
-from services.orders.records.unpaid_counts import COUNTS, UNRESERVED
+from services.orders.records.unpaid_counts import COUNTS
 
 # The limit allows a burst and the hour after it, and cards that pay can double both. Each further process of the order
 # service may take one more burst before its first card is declined, so this is enough for three processes.
@@ -19,9 +19,7 @@ CARD_TESTING: Final = declare(
     "card_testing",
     f"In one hour, no customer has over {_TIMES_THE_LIMIT} times `--declined-cards` declines. Guests count by address.",
 )
-UNPAID_COUNT: Final = declare(
-    "unpaid_counts", "The counts of long reservations and the index of unreserved orders are right."
-)
+UNPAID_COUNT: Final = declare("unpaid_counts", "The counts of long reservations are right.")
 _HOUR_MS: Final = 3_600_000
 
 
@@ -49,22 +47,19 @@ class UnpaidCounts:
 
     def add(self, case: Case) -> None:
         order = case.order
-        if order.is_unreserved and order.state == "pending_payment":
-            self._counts[b"%b%016d" % (UNRESERVED, order.id)] = order.user_id
         if order.reservation != "long":
             return
         for line in order.lines:
-            for name in ("shop", f"product/{line.sku}") if line.is_counted else ():
-                self._counts[COUNTS + name.encode()] += line.quantity - line.cancelled - line.delivered
+            if line.is_counted:
+                self._counts[COUNTS + f"product/{line.sku}".encode()] += line.quantity - line.cancelled - line.delivered
         if order.coupon_max:
             self._counts[COUNTS + f"coupon/{order.quote.coupon}".encode()] += 1
 
     async def check(self, view: View) -> None:
         """Compare the counts with those in the store. Call it once, after all orders."""
-        for prefix in (COUNTS, UNRESERVED):
-            async for record in view.scan(prefix):
-                if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
-                    view.findings.add(UNPAID_COUNT, record.key, expected, found)
+        async for record in view.scan(COUNTS):
+            if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
+                view.findings.add(UNPAID_COUNT, record.key, expected, found)
         for key, expected in self._counts.items():
             if expected:
                 view.findings.add(UNPAID_COUNT, key, expected, "no record")

@@ -90,7 +90,7 @@ def shipment_restocked(case: Case) -> Iterator[Difference]:
     for one in case.shipments:
         if not summed([one.missing]) <= summed([one.lines]):
             yield Difference(case.part("shipment", one.number), f"at most {one.lines} missing", one.missing)
-        sent = _contents([one]) if one.state == "returned_to_sender" else Counter[str]()
+        sent = _contents([one]) + summed([one.replacements]) if one.state == "returned_to_sender" else Counter[str]()
         back = summed([one.restocked])
         if not back <= sent:
             yield Difference(case.part("shipment", one.number), f"at most {dict(sent)}", dict(back))
@@ -161,11 +161,13 @@ def order_complete(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("held_stock")
 def held_stock(case: Case) -> Iterator[Difference]:
     """The stock for an order is counted as reserved, as allocated or not at all, depending on the order's state.
-    An unreserved order holds nothing, and is never confirmed."""
+    An unreserved order holds nothing, and is confirmed only while cash on delivery waits to be accepted."""
     expected = HELD_AS[case.order.state]
     if case.order.is_unreserved:
         expected = ("none",)
-        if case.order.state in ("confirmed", "completed") or case.order.reservation:
+        is_cash = case.order.is_due_on_delivery or not case.order.owed
+        is_held = is_cash and "unreserved" in case.order.attention_codes and not case.shipments
+        if (case.order.state in ("confirmed", "completed") and not is_held) or case.order.reservation:
             yield Difference(case.key, "no reservation and no confirmation without goods", case.order.state)
     if case.order.stock not in expected:
         yield Difference(case.key, " or ".join(expected), case.order.stock)

@@ -45,7 +45,7 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
     of the payment lets the order expire."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
-    if not case.jobs.has("expire", str(case.order.id)):
+    if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):
         yield Difference(case.key, f"a job expire/{case.order.id}", "none")
 
 
@@ -53,7 +53,7 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
 def forgotten_payment(case: Case) -> Iterator[Difference]:
     """Each unfinished payment has a job that continues it, or waits for another payment that has one."""
     for payment in case.payments:
-        if waits(case, payment):
+        if waits(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue
         subject = f"{case.order.id}-{payment.attempt}"
         if payment.state in UNFINISHED and not case.jobs.has("payment", subject):

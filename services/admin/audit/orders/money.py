@@ -195,11 +195,11 @@ def _is_due_on_delivery(case: Case) -> bool:
 
 @ORDER_CHECKS("paid_by_hand")
 def paid_by_hand(case: Case) -> Iterator[Difference]:
-    """A bank transfer or cash has a reference of staff exactly if it is paid, and no other payment has one. The order
-    says whether cash is due on delivery."""
+    """A bank transfer or cash has a reference of staff exactly if it is paid or waits for stock, and no other payment
+    has one. The order says whether cash is due on delivery."""
     for payment in case.payments:
         is_marked = payment.flow in BY_HAND and payment.captured > 0
-        if bool(payment.reference) != is_marked:
+        if bool(payment.reference) != is_marked and not (payment.flow == "transfer" and case.order.waits_for_stock):
             expected = "a reference" if is_marked else "no reference"
             yield Difference(case.part("payment", payment.attempt), expected, payment.reference or "none")
     if case.order.is_due_on_delivery != _is_due_on_delivery(case):

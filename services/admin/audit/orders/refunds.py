@@ -96,26 +96,39 @@ def forgotten_grant(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("grant_missing")
 def grant_missing(case: Case) -> Iterator[Difference]:
-    """All money of an order that has ended without goods was granted. So was the price of cancelled units, as far as
-    money was left. Staff may have withdrawn these grants since. The grant that a return names is for that return."""
+    """All money of an order that has ended without goods was granted. Staff may have withdrawn these grants since.
+    The grant that a return names is for that return."""
     order, ever = case.order, [one for one in case.grants if one.origin != "provider"]
     granted = sum(one.amount for one in ever)
     if order.state in ("cancelled", "expired") and granted < order.captured:
         yield Difference(case.key, f"{order.captured} granted", granted)
-    named: Counter[str] = Counter()
-    for grant in ever:
-        named.update({one.sku: one.amount for one in grant.lines})
-    is_paid = order.captured + sum(line.uncharged for line in order.lines) == order.total
-    # Until 2.0.0, a refund for a cancellation could be reduced by other refunds.
-    if is_paid and granted < order.captured and not any(one.is_migrated for one in ever):
-        for line in order.lines:
-            least = cancelled_worth(line) - line.uncharged - line.cancelled  # each unit may be rounded down
-            if named[line.sku] < least:
-                yield Difference(case.key, f"at least {least} granted for {line.sku}", named[line.sku])
     returns = {one.number: one.return_number for one in ever}
     for one in case.returns:
         if one.grant_number and returns.get(one.grant_number) != one.number:
             yield Difference(case.part("return", one.number), "a grant for this return", f"grant {one.grant_number}")
+
+
+@ORDER_CHECKS("grant_too_small")
+def grant_too_small(case: Case) -> Iterator[Difference]:
+    """Cancelled and returned goods were granted at their price, with shipping if the customer keeps nothing. Otherwise
+    no money is left, staff have decided on a deduction, or the order needs attention."""
+    order, grants = case.order, [grant for grant in _valid(case) if grant.origin != "provider"]
+    if sum(grant.amount for grant in grants) >= order.captured or "refund_incomplete" in order.attention_codes:
+        return
+    named, covered, has_ended = Counter[str](), Counter[str](), order.state in ("cancelled", "expired")
+    for grant in grants:
+        named.update(amounts := {line.sku: line.amount for line in grant.lines})
+        covered.update({} if grant.origin == "staff" else amounts)
+    for line in order.lines:
+        units = line.quantity if has_ended else line.cancelled + line.returned
+        due = line.total * units // (line.quantity or 1) - line.uncharged - line.deducted
+        if covered[line.sku] < due and named[line.sku] < line.total - line.uncharged:
+            yield Difference(case.key, f"at least {due} granted for {line.sku}", covered[line.sku])
+    if has_ended or all(line.cancelled + line.returned == line.quantity for line in order.lines):
+        due = sum(part.gross for part in order.quote.shipping) - order.shipping_deducted
+        due -= order.quote.shipping_surcharge if order.withdrawals else 0
+        if (shipping := sum(part.gross for grant in grants for part in grant.shipping)) < due:
+            yield Difference(case.key, f"at least {due} granted for shipping", shipping)
 
 
 @ORDER_CHECKS("grant_split")

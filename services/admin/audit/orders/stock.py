@@ -71,7 +71,7 @@ class Promised:
                 self.allocated[line.sku] += held
         # Not `+=`: that looks at all products.
         for total, goods in (
-            (self.shipped, summed(one.lines for one in case.shipments)),
+            (self.shipped, summed(one.lines + one.replacements for one in case.shipments)),
             (self.restocked, summed(one.restocked for one in case.shipments)),
             (self.restocked, summed(one.restocked for one in case.returns)),
         ):

@@ -59,6 +59,7 @@ class VariantEntry(Struct):
     - `fields`: those of the catalogue's variant that the row says. "Taxable" without a tax class is `is_taxed`.
     - `defaults`: fields that the row only suggests. They apply to a new variant.
     - `stock_revision`: from our own exports, the revision at which the stock on hand had last changed.
+    - `on_shelf`, `expected_on_shelf`: a stock count, which includes unshipped orders, and replaces `stock`.
     - `lone_price`: WooCommerce has a regular price and a sale price, and the row says only this one.
     - `unfilled`: the variant as its row has it, if empty options were taken for "any value".
     """
@@ -70,6 +71,8 @@ class VariantEntry(Struct):
     picture: str | None = None
     stock: int | None = None
     stock_revision: int = 0
+    on_shelf: int | None = None
+    expected_on_shelf: int | None = None
     defaults: dict[str, Any] = {}
     lone_price: Literal["", "regular", "sale"] = ""
     unfilled: VariantEntry | None = None
@@ -80,7 +83,7 @@ class VariantEntry(Struct):
     @property
     def says_nothing(self) -> bool:
         """Whether the row is only about its product."""
-        return not (self.fields or any(self.options)) and self.stock is None and self.picture is None
+        return not (self.fields or any(self.options)) and (self.stock, self.on_shelf, self.picture) == (None,) * 3
 
 
 class Entry(Struct):
@@ -228,13 +231,13 @@ def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
     return whole(exact)
 
 
-def stock_of(entry: Entry, row: Row) -> int | None:
+def stock_of(entry: Entry, row: Row, column: str = "stock") -> int | None:
     """Return the stock of a row, or None if it has none. Raises `Refused`."""
-    if not row["stock"]:
+    if not row[column]:
         return None
-    count = number(_THOUSANDS.sub(r"\1\2", row["stock"]) if "," in row["stock"] else row["stock"])
+    count = number(_THOUSANDS.sub(r"\1\2", row[column]) if "," in row[column] else row[column])
     if count < 0:
-        entry.warn(row.number, "negative_stock", row["stock"])
+        entry.warn(row.number, "negative_stock", row[column])
     return max(int(count), 0)
 
 

@@ -22,7 +22,15 @@ from services.orders.catalogue.import_export.entries import escaped
 from services.orders.catalogue.import_export.sheet import defused
 from services.orders.catalogue.import_export.shopify import COLUMNS
 from services.orders.records.damage import readable
-from services.orders.records.products import PRODUCTS, Product, Variant, available_in, decode_product, on_hand_key
+from services.orders.records.products import (
+    PRODUCTS,
+    Product,
+    Variant,
+    available_in,
+    decode_product,
+    on_hand_key,
+    total_key,
+)
 from services.shared.store.records import revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
@@ -53,10 +61,11 @@ async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> Asy
         page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_PRODUCTS)
         products, tree = await readable(store, page.records, decode_product), await categories.tree()
         skus = [variant.sku for product in products for variant in product.variants]
-        stock: dict[str, kvstore.Record | None] = {}
+        stock: dict[bytes, kvstore.Record | None] = {}
         for at in range(0, len(skus), _READS_AT_ONCE):
             some = skus[at : at + _READS_AT_ONCE]
-            stock.update(zip(some, await store.get_many(map(on_hand_key, some)), strict=True))
+            for keys in (list(map(on_hand_key, some)), list(map(total_key, some))):
+                stock.update(zip(keys, await store.get_many(keys), strict=True))
         rows = (row for product in products for row in _rows(product, tree, stock, name_image))
         yield _lines([row.get(name, "") for name in _HEADER] for row in rows)
         if has_more := page.more:
@@ -89,7 +98,7 @@ def _cell(value: object) -> str:
 
 
 def _rows(
-    product: Product, tree: Tree, stock: dict[str, kvstore.Record | None], name_image: Callable[[str], str]
+    product: Product, tree: Tree, stock: dict[bytes, kvstore.Record | None], name_image: Callable[[str], str]
 ) -> Iterator[Cells]:
     paths = (" > ".join(map(escaped, body.path)) for body in tree.bodies(product.category_ids))
     first: Cells = {
@@ -105,7 +114,8 @@ def _rows(
     for place, (variant, image) in enumerate(zip_longest(product.variants, product.pictures), 1):
         row: Cells = {"handle": product.handle, **(first if place == 1 else {})}
         if variant is not None:
-            row |= _variant(variant, product.currency, stock[variant.sku])
+            row |= _variant(variant, product.currency, stock[on_hand_key(variant.sku)])
+            row["expected_on_shelf"] = available_in(stock[total_key(variant.sku)])
             row["variant_picture"] = variant.picture and name_image(variant.picture)
         if image is not None:
             row |= {"picture": name_image(image.hash), "position": place, "alt": image.alt}

@@ -61,6 +61,7 @@ from services.orders.records.products import (
     item_key,
     item_of,
     on_hand_key,
+    total_key,
 )
 from services.shared.problems import Problem
 from services.shared.store.audit_log import PUT_ATTEMPTS, StaffRequest
@@ -258,8 +259,10 @@ class Importer:
         counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
         variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
         given = replace(given, variants=tuple(variants))
+        # A later file may overwrite an imported quantity, but not a count.
+        reason = REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
         write = await self._catalogue.prepare(
-            given, before, self._by, stock=deltas, reason=REASON, stock_unchanged=compare, is_imported=True
+            given, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
         )
         items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
         if before is None:
@@ -345,6 +348,10 @@ class Importer:
         records = dict(zip(product.variants, levels, strict=True))
         held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
         wanted = {sku: count for sku, count in wanted.items() if count or held[sku] >= 0}  # 0 does not end a shortage
+        counts = {sku: variant.on_shelf for sku, variant in product.variants.items() if variant.on_shelf is not None}
+        counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
+        totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
+        wanted |= {sku: held[sku] + count - totals[sku] for sku, count in counts.items()}
         other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}
         prefixes = map(adjustments_of, other)
         newest = await read_ranges(
@@ -355,9 +362,17 @@ class Importer:
                 one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON
                 for one in found
             )
-            if not is_imported and record.mod_revision != product.variants[sku].stock_revision:
-                entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())
+            variant = product.variants[sku]
+            is_stale = not is_imported and record.mod_revision != variant.stock_revision
+            if sku in counts:  # a sale does not change the shelf
+                is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in found)
+                is_stale = is_adjusted or variant.expected_on_shelf not in (None, totals[sku])
+            if is_stale:
+                entry.warn(variant.row, "stock_kept", record.value.decode())
                 del wanted[sku]
+            elif wanted[sku] < 0:
+                entry.warn(variant.row, "count_too_low", str(counts[sku]))
+                wanted[sku] = min(0, held[sku])
         changed = [sku for sku, count in wanted.items() if count != held[sku]]
         stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
         return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed]

@@ -56,6 +56,8 @@ COLUMNS: Final = {
     "is_active": "Variant For Sale",
     "stock_revision": "Variant Stock Revision",
     "safety_information": "Safety Information",
+    "expected_on_shelf": "Expected on the shelf",
+    "on_shelf": "Counted on the shelf",
 }
 _ALT_CHARS_MAX: Final = 512  # of the text that describes an image
 _NO_VALUE: Final = "default title"
@@ -169,14 +171,16 @@ def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
     """Exports have a number also for stock that is not counted, so the number alone decides nothing. Raises
     `Refused`."""
     one.stock = entries.stock_of(entry, row)
+    one.on_shelf = entries.stock_of(entry, row, "on_shelf")
+    one.expected_on_shelf = entries.stock_of(entry, row, "expected_on_shelf")
     one.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
     if "tracker" in row.cells or row.cells.get("stock") == "":
         one.fields["is_counted"] = bool(row["tracker"]) and is_yes(row["tracker"])
-    elif one.stock is not None and "tracker" not in row.columns:
+    elif (one.stock, one.on_shelf) != (None, None) and "tracker" not in row.columns:
         one.defaults = {"is_counted": True}
     is_counted = (one.defaults | one.fields).get("is_counted")
     if is_counted and row["backorders"].lower() in ("continue", "true"):
         one.fields["is_counted"], one.defaults = False, {}
         entry.warn(row.number, "no_backorders")
-    elif is_counted and "stock" not in row.columns:  # Shopify leaves it out if a shop has several locations
+    elif is_counted and "stock" not in row.columns and one.on_shelf is None:  # Shopify omits it for several locations
         entry.warn(row.number, "no_stock")

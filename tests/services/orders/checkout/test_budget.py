@@ -7,6 +7,7 @@ import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from aiohttp import ClientResponse
@@ -15,17 +16,23 @@ from msgspec.structs import asdict
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.shop import Alarm, Budget
-from services.orders.checkout import unpaid_budget
+from services.orders.checkout import placement
+from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.records.alerts import recent_alerts
-from services.orders.rules.draft import FullOrder
+from services.orders.rules import cancellation_rules, payment_rules
+from services.orders.rules.draft import Draft, FullOrder
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from tests.services.orders.fulfilment.test_withdrawals import move_to_the_eu
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
 TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
-CARD, DECLINED = {"token": "tok_ok"}, {"token": "tok_declined"}
+CARD = {"token": "tok_ok"}
 Body = dict[str, Any]
+MONEY = {"amount": 1200, "reference": "1"}  # for the order of `sold_out`
 
 
 @pytest.fixture
@@ -65,12 +72,22 @@ async def placed(paid: PaidShop, lines: dict[str, int], payment: dict[str, str] 
     body: Body = await response.json()
     if payment in (TRANSFER, PAGE):
         await paid.payment_becomes(body, "requires_action")
+    elif payment == CASH:
+        await paid.becomes(body, state="confirmed")
     return body
 
 
-async def mark_paid(paid: PaidShop, one: Body, how: str = "mark-paid") -> Body:
+async def sold_out(paid: PaidShop, payment: dict[str, str]) -> Body:
+    """Return an unreserved order for 12 of 20 mugs, of which a guest has since reserved 9."""
+    await paid.shop.stock(paid.staff, "mug", 20, price=100)
+    unreserved = await placed(paid, {"mug": 12}, payment)
+    assert (await order(paid, None, {"mug": 9}, None)).ok
+    return unreserved
+
+
+async def mark_paid(paid: PaidShop, one: Body, **more: str) -> Body:
     path = f"/v1/orders/{one['id']}"
-    await paid.did(paid.staff, f"{path}/payments/1/{how}", {"amount": one["total"], "reference": "1"})
+    await paid.did(paid.staff, f"{path}/payments/1/mark-paid", {"amount": one["total"], "reference": "1", **more})
     now: Body = await paid.get(path)
     return now
 
@@ -92,39 +109,122 @@ async def test_a_transfer_above_the_share_takes_its_goods_when_it_is_paid(paid: 
 
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["is_sold_out"]
     await problem(await paid.say(paid.buyer, f"/v1/orders/{second['id']}/payments", CARD), 409, "insufficient_stock")
-    now = await mark_paid(paid, second)
+    now = await mark_paid(paid, second, if_sold_out="refund")
     assert (now["state"], now["cancel_reason"], now["captured"]) == ("cancelling", "sold_out", 1200)
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["balance"]["owed"] == 1200
     assert await paid.stock_of("mug") == (8, 0, 12)
 
 
-@pytest.mark.parametrize("payment", [TRANSFER, CARD])
-async def test_a_payment_that_loses_the_race_for_the_last_unit_is_refunded(
+@pytest.mark.parametrize("payment", [TRANSFER, CASH])
+async def test_staff_who_lose_the_race_for_the_last_unit_change_nothing(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch, payment: dict[str, str]
 ) -> None:
-    await paid.shop.stock(paid.staff, "mug", 20, price=100)
-    if payment is CARD:
-        await paid.stop_workers()
-    late = await placed(paid, {"mug": 20}, payment)
-    await placed(paid, {"mug": 1}, None)
+    path = f"/v1/orders/{(await sold_out(paid, payment))['id']}"
+    before = await paid.get(f"{path}/overview")
     read, stale_reads = OrderStore._with_supply, [1]
 
     async def stale(self: OrderStore, found: FullOrder) -> FullOrder:
         return found if stale_reads and stale_reads.pop() else await read(self, found)
 
-    if payment is CARD:  # its job has a copy of the order from before the other one
-        paid.start_workers(1)
-        await paid.becomes(late, state="cancelled", cancel_reason="sold_out", refunded=2000)
-    else:
-        path = f"/v1/orders/{late['id']}"
-        headers = {"Idempotency-Key": "k" * 16, "If-Match": (await paid.get(f"{path}/overview"))["version"]}
-        monkeypatch.setattr(OrderStore, "_with_supply", stale)
-        body = {"amount": 2000, "reference": "1"}
-        response = await paid.shop.orders.post(
-            f"{path}/payments/1/mark-paid", json=body, headers=paid.staff.headers | headers
-        )
-        assert (response.status, stale_reads, (await paid.get(path))["state"]) == (200, [], "cancelling")
-    assert await paid.stock_of("mug") == (19, 1, 0)
+    monkeypatch.setattr(OrderStore, "_with_supply", stale)
+    headers = paid.staff.headers | {"Idempotency-Key": "k" * 16, "If-Match": before["version"]}
+    action, body = ("release", None) if payment is CASH else ("payments/1/mark-paid", MONEY)
+    await problem(
+        await paid.shop.orders.post(f"{path}/{action}", json=body, headers=headers), 409, "insufficient_stock"
+    )
+    assert (stale_reads, await paid.get(f"{path}/overview"), await paid.stock_of("mug")) == ([], before, (11, 9, 0))
+
+
+async def test_a_transfer_that_waits_for_stock_cannot_be_forgotten(paid: PaidShop, store: kvstore.Client) -> None:
+    waiting = await mark_paid(paid, await sold_out(paid, TRANSFER), if_sold_out="wait")
+    path = f"/v1/orders/{waiting['id']}"
+    await paid.did(paid.staff, f"{path}/attended")
+    for action, body in {"attended/paid_without_stock": None, "cancel": {"if_unpaid": True}, "payments": CARD}.items():
+        await problem(await paid.say(paid.staff, f"{path}/{action}", body), 409, "order_state")
+    stored = await OrderStore(store).read(waiting["id"])
+    assert stored is not None
+    overdue = Draft(stored, stored.order.expires_ms + 1)
+    cancellation_rules.expire(overdue)
+    payment_rules.wait_for_customer(overdue, 1)
+    assert not overdue.operations()
+    assert not (await audit(store)).violations
+    await paid.shop.stock(paid.staff, "mug", 1, price=100)
+    assert (await mark_paid(paid, waiting))["state"] == "confirmed"
+    assert not (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
+
+
+@pytest.mark.parametrize(("action", "body"), [("cancel", {}), ("withdrawals", {"name": "Ada"})])
+async def test_ending_an_order_that_waits_for_stock_grants_its_refund(paid: PaidShop, action: str, body: Body) -> None:
+    waiting = await mark_paid(paid, await sold_out(paid, TRANSFER), if_sold_out="wait")
+    path = f"/v1/orders/{waiting['id']}"
+    await move_to_the_eu(paid)
+    await paid.did(paid.buyer, f"{path}/{action}", body)
+    overview = await paid.get(f"{path}/overview", paid.staff)
+    assert (overview["balance"]["owed"], overview["payments"][0]["reference"]) == (1200, "1")
+    assert (await paid.get(f"{path}/details", paid.staff))["attention_codes"] == ["refund_by_hand"]
+
+
+async def test_staff_cannot_claim_that_their_own_transfer_waits_for_stock(paid: PaidShop) -> None:
+    paid.buyer = paid.staff
+    path = f"/v1/orders/{(await sold_out(paid, TRANSFER))['id']}/payments/1/mark-paid"
+    await problem(await paid.say(paid.staff, path, MONEY | {"if_sold_out": "wait"}), 403, "forbidden")
+
+
+@pytest.mark.parametrize("is_restocked", [False, True])
+async def test_late_money_for_an_unreserved_order_is_recorded(paid: PaidShop, is_restocked: bool) -> None:
+    late = await sold_out(paid, TRANSFER)
+    path = f"/v1/orders/{late['id']}"
+    await paid.did(paid.staff, f"{path}/cancel", {"if_unpaid": True})
+    await paid.becomes(late, state="cancelled")
+    await problem(await paid.say(paid.staff, f"{path}/payments/1/accept-late", MONEY), 409, "insufficient_stock")
+    if is_restocked:
+        await paid.shop.stock(paid.staff, "mug", 1, price=100)
+    await paid.did(paid.staff, f"{path}/payments/1/{'accept-late' if is_restocked else 'mark-paid'}", MONEY)
+    await paid.becomes(late, state="confirmed" if is_restocked else "cancelled", captured=1200)
+
+
+async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepted(paid: PaidShop) -> None:
+    path, mug = f"/v1/orders/{(await sold_out(paid, CASH))['id']}", {"lines": [{"sku": "mug", "quantity": 1}]}
+    await problem(await paid.say(paid.staff, f"{path}/shipments", mug), 409, "order_held")
+    await problem(await paid.say(paid.staff, f"{path}/payments/1/mark-paid", MONEY), 409, "order_state")
+    await move_to_the_eu(paid)
+    await paid.did(paid.buyer, f"{path}/withdrawals", {**mug, "name": "Ada"})
+    await paid.did(paid.staff, f"{path}/cancel-lines", {**mug, "reason": "sold out"})
+    assert await paid.stock_of("mug") == (11, 9, 0)
+    assert not (await audit(paid.shop.store)).violations
+    await paid.did(paid.staff, f"{path}/release")
+    await paid.did(paid.staff, f"{path}/shipments", mug)
+    assert await paid.stock_of("mug") == (1, 9, 9)
+
+
+async def test_accepting_cash_on_delivery_takes_its_coupon(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "mug", 100, price=100)
+    assert (
+        await paid.shop.orders.put("/v1/coupons/ONE", json={"percent": 10, "limit": 1}, headers=paid.staff.headers)
+    ).ok
+    first, second = [await placed(paid, {"mug": 30}, CASH, coupon="ONE") for _ in range(2)]
+    await paid.did(paid.staff, f"/v1/orders/{first['id']}/release")
+    await problem(await paid.say(paid.staff, f"/v1/orders/{second['id']}/release"), 409, "insufficient_stock")
+    await paid.did(paid.buyer, f"/v1/orders/{second['id']}/cancel", {})
+    await paid.becomes(second, state="cancelled")
+    assert ((await paid.get("/v1/coupons/ONE", paid.staff))["used"], await paid.stock_of("mug")) == (1, (70, 0, 30))
+
+
+async def test_the_unreserved_card_orders_counter_and_job_of_3_0_0_end(paid: PaidShop, store: kvstore.Client) -> None:
+    await paid.shop.stock(paid.staff, "mug", 20, price=100)
+    await paid.stop_workers()
+    with patch.object(placement, "reservation_limits", AsyncMock(return_value=None)):
+        late = await placed(paid, {"mug": 20}, CARD)
+    await placed(paid, {"mug": 1}, None)
+    old = [kvstore.Put(b"orders/unpaid/" + key, b"4") for key in (b"count/shop", b"unreserved/%016d" % late["id"])]
+    old.append(jobs.put(Service.ORDERS, "trim-unreserved", "all", due_ms=1))
+    await store.txn(success=[*old, kvstore.Delete(MIGRATIONS.position_key)])
+    await MIGRATIONS.run(store)
+    assert not (await audit(store)).violations
+    paid.start_workers(1)
+    await paid.becomes(late, state="cancelled", cancel_reason="sold_out", refunded=2000)
+    assert not any(await store.get_many([put.key for put in old]))
+    assert not (await paid.get("/v1/parked-jobs", paid.staff))["data"]
 
 
 async def test_strangers_get_the_share_and_keep_nobody_from_ordering(paid: PaidShop) -> None:
@@ -134,49 +234,31 @@ async def test_strangers_get_the_share_and_keep_nobody_from_ordering(paid: PaidS
     assert sorted([(await one.json())["order"]["is_unreserved"] for one in responses]) == [False] * 2 + [True] * 3
     assert not (await placed(paid, {"lamp": 20}, TRANSFER))["is_unreserved"]
     await placed(paid, {"mug": 5}, CASH)
-    await problem(await order(paid, paid.buyer, {"mug": 1}, CASH), 409, "unpaid_budget")
+    assert (await placed(paid, {"mug": 1}, CASH))["is_unreserved"]
     await paid.becomes(await placed(paid, {"mug": 75}, CARD), state="confirmed")
 
 
-async def test_cash_on_delivery_counts_in_the_share_of_its_product_until_it_ends(paid: PaidShop) -> None:
-    await paid.shop.stock(paid.staff, "sticker", 10_000, price=1)
-    await paid.shop.stock(paid.staff, "mug", 100, price=100)
-    first = await placed(paid, {"mug": 25}, CASH)
-    await paid.becomes(first, state="confirmed")
-    await problem(await order(paid, paid.buyer, {"mug": 1}, CASH), 409, "unpaid_budget")
-    await paid.did(paid.staff, f"/v1/orders/{first['id']}/cancel", {"if_unpaid": True})
-    await paid.becomes(first, state="cancelled")
-    await placed(paid, {"mug": 25}, CASH)
+@pytest.mark.parametrize("action", ["cancel", "shipments"])
+async def test_cash_on_delivery_counts_only_for_its_product_until_it_ends_or_ships(paid: PaidShop, action: str) -> None:
+    await small_shop(paid, 2, 10)
+    orders = [await placed(paid, {sku: 5}, payment) for sku, payment in (("p0", TRANSFER), ("p1", CASH), ("p1", CASH))]
+    assert [body["is_unreserved"] for body in orders] == [False, False, True]
+    command = {"if_unpaid": True} if action == "cancel" else {"lines": [{"sku": "p1", "quantity": 5}]}
+    await paid.did(paid.staff, f"/v1/orders/{orders[1]['id']}/{action}", command)
+    await paid.becomes(orders[1], state="cancelled" if action == "cancel" else "confirmed")
+    assert not (await placed(paid, {"p1": 5}, CASH))["is_unreserved"]
 
 
-async def test_one_request_cannot_empty_a_shop(paid: PaidShop) -> None:
-    goods = await small_shop(paid, 4, 1)
-    await paid.stop_workers()
-    for payment in (None, PAGE, TRANSFER, DECLINED):
-        assert (await (await order(paid, None, goods, payment)).json())["order"]["is_unreserved"]
-    assert await paid.stock_of("p0") == (1, 0, 0)
-    paid.start_workers(1)
-    await paid.becomes(await placed(paid, goods, CARD), state="confirmed", is_unreserved=False)
-
-
-async def test_a_few_units_of_each_product_do_not_add_up_to_the_whole_shop(paid: PaidShop) -> None:
-    goods = await small_shop(paid, 4, 5)
-    assert [(await placed(paid, {sku: 5}, TRANSFER))["is_unreserved"] for sku in goods] == [False, True, True, True]
-
-
-async def test_a_checkout_reads_only_a_sample_of_the_catalogue(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unpaid_budget, "_SAMPLE", 1)
-    goods = await small_shop(paid, 4, 40)
-    stocks, _, is_whole_shop = await unpaid_budget.UnpaidBudget(paid.shop.store)._stocks(["p3"])
-    assert (stocks, is_whole_shop) == ({"p0": 40, "p3": 40}, False)
-    assert not any([(await placed(paid, {sku: 10}, TRANSFER))["is_unreserved"] for sku in goods])
+async def test_two_buyers_cannot_pay_for_the_same_unique_pieces(paid: PaidShop) -> None:
+    goods = await small_shop(paid, 2, 1)
+    responses = await asyncio.gather(*(order(paid, None, goods, PAGE) for _ in range(2)))
+    assert sorted(response.status for response in responses) == [201, 409]
 
 
 async def test_the_reservation_follows_the_payment_method(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "mug", 100, price=100)
     one = await placed(paid, {"mug": 30}, None)
     path = f"/v1/orders/{one['id']}"
-    await problem(await paid.say(paid.buyer, f"{path}/payments", CASH), 409, "unpaid_budget")
     assert await paid.stock_of("mug") == (70, 30, 0)
     await paid.did(paid.buyer, f"{path}/payments", TRANSFER)
     await paid.payment_becomes(one, "requires_action")
@@ -186,6 +268,9 @@ async def test_the_reservation_follows_the_payment_method(paid: PaidShop) -> Non
     for_minutes = await paid.get(path)
     assert (for_minutes["is_unreserved"], await paid.stock_of("mug")) == (False, (70, 30, 0))
     assert for_minutes["expires_at"][:10] < for_days["expires_at"][:10]
+    await paid.did(paid.buyer, f"{path}/payments", CASH)
+    await paid.becomes(one, state="confirmed", is_unreserved=True)
+    assert await paid.stock_of("mug") == (100, 0, 0)
 
 
 async def test_an_unreserved_order_takes_its_coupon_when_it_is_paid(paid: PaidShop) -> None:
@@ -195,7 +280,8 @@ async def test_an_unreserved_order_takes_its_coupon_when_it_is_paid(paid: PaidSh
     assert response.ok, await response.text()
     first, second, third = [await placed(paid, {"mug": 30}, TRANSFER, coupon="ONE") for _ in range(3)]
     assert (await paid.get("/v1/coupons/ONE", admin))["used"] == 0
-    assert [(await mark_paid(paid, one))["state"] for one in (first, second)] == ["confirmed", "cancelling"]
+    states = [(await mark_paid(paid, transfer, if_sold_out="refund"))["state"] for transfer in (first, second)]
+    assert states == ["confirmed", "cancelling"]
     broken = {"written_off": [{"sku": "mug", "quantity": 1}], "if_unpaid": True}
     await problem(await paid.say(paid.staff, f"/v1/orders/{third['id']}/cancel", broken), 409, "order_state")
     await paid.did(paid.buyer, f"/v1/orders/{third['id']}/cancel", {})
@@ -203,17 +289,12 @@ async def test_an_unreserved_order_takes_its_coupon_when_it_is_paid(paid: PaidSh
     assert await paid.stock_of("mug") == (70, 0, 30)
 
 
-async def test_a_flood_expires_its_own_orders_and_their_money_can_still_be_accepted(paid: PaidShop) -> None:
-    await set_budget(paid, orders=2)
+async def test_a_flood_of_unreserved_orders_expires_none(paid: PaidShop, store: kvstore.Client) -> None:
+    await set_budget(paid, orders=1)
     await paid.shop.stock(paid.staff, "mug", 20, price=100)
-    honest = (await (await order(paid, None, {"mug": 12}, TRANSFER)).json())["order"]
-    flood = [await placed(paid, {"mug": 12}, TRANSFER) for _ in range(3)]
-    for one in flood[:2]:
-        await paid.becomes(one, state="expired")
-    for one in (honest, flood[2]):
-        assert (await paid.get(f"/v1/orders/{one['id']}", paid.staff))["state"] == "pending_payment"
-    assert (await mark_paid(paid, flood[0], "accept-late"))["state"] == "confirmed"
-    assert await paid.stock_of("mug") == (8, 0, 12)
+    honest, *_ = [await placed(paid, {"mug": 12}, TRANSFER) for _ in range(3)]
+    assert not [record.key async for record in store.scan(prefix=b"orders/") if b"unreserved" in record.key]
+    assert (await mark_paid(paid, honest))["state"] == "confirmed"
 
 
 @pytest.mark.parametrize("where", ["checkout", "product"])
@@ -249,14 +330,6 @@ def test_the_default_maximums_suit_the_currency() -> None:
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
     response = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
     await problem(response, 403, "forbidden")
-
-
-@pytest.mark.parametrize("payment", [None, TRANSFER])
-async def test_one_request_never_takes_all_that_is_left(paid: PaidShop, payment: dict[str, str] | None) -> None:
-    await paid.shop.stock(paid.staff, "mug", 10, price=100)
-    await paid.becomes(await placed(paid, {"mug": 5}, CARD), state="confirmed")
-    assert (await placed(paid, {"mug": 5}, payment))["is_unreserved"]
-    assert not (await placed(paid, {"mug": 4}, payment))["is_unreserved"]
 
 
 async def test_unreserved_orders_count_for_the_limit_of_a_customer(paid: PaidShop) -> None:

@@ -39,6 +39,7 @@ SILENT = {
     "order.address_changed": "the turn stays the same, and the packing slip has the new address",
     "order.attended": "staff have done it themselves, and customers know nothing of attention",
     "order.withdrawal_decided": "its cancellation or return is told, and so is the reason of staff for closing it",
+    "order.handed_over": "staff have done it themselves, and the customer is notified of the shipment",
     "order.note_added": "notes are among staff",
     "order.dispute_opened": WITH_A_CODE,
     "order.dispute_won": WITH_A_CODE,
@@ -127,6 +128,8 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
         "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
         "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
         "order.withdrawal_received": (PAID, changed(PAID, withdrawals=(WITHDRAWAL,))),
+        "order.link_revoked": (PAID, changed(PAID, withdrawn_links=1)),
+        "order.email_changed": (PAID, changed(PAID, email_changes=1, is_proved=False)),
         "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
         "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
@@ -136,7 +139,6 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
             before, after = remarks.get(event, (PAID, PAID))
             assert after is not None
             yield event, "", before, after
-    yield "a link is withdrawn", "", PAID, changed(PAID, withdrawn_links=1)
 
 
 def test_each_change_tells_somebody_or_has_a_reason() -> None:
@@ -164,6 +166,28 @@ def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
         held = changed(PAID, needs_attention=reason)
         assert (news_for_shop(PAID, held), news_for_customer(PAID, held)) == ([reason], [])
         assert (news_for_shop(held, PAID), news_for_customer(held, PAID)) == ([Step.SHIP], [])
+
+
+def test_new_attention_codes_reach_the_owners_summary() -> None:
+    for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn"):
+        flagged, unsent = changed(PAID, needs_attention=code), Unsent()
+        collect(unsent, list(OwnerMailKind), [(1, name) for name in news_for_shop(PAID, flagged)])
+        assert (len(unsent.news), news_for_customer(PAID, flagged)) == (1, [])
+
+
+def test_paying_does_not_let_an_attacker_email_a_link_to_an_unverified_mailbox() -> None:
+    for link in ("https://evil.example", "EVIL.EXAMPLE", "t.me/evil", "evil。example", "192.0.2.1/pay"):
+        address = PostalAddress(f"Pay again at {link}", "1 Street", "", "1", "Town", "", "DE", "")
+        withdrawal = replace(WITHDRAWAL, source=WithdrawalSource.CUSTOMER, name=link, items=link)
+        for is_proved in (False, True):
+            found = changed(PAID, is_proved=is_proved, withdrawals=(withdrawal,))
+            for notice in (Notice(OrderEmail.PAID), Notice(OrderEmail.WITHDRAWAL, 1)):
+                assert (link in str(values_of(found, notice, "en", "", address, Papers(), ""))) is is_proved
+
+
+def test_nobody_is_asked_to_send_back_a_pickup() -> None:
+    values = EXAMPLES[OrderEmail.RETURN] | {"state": "approved", "is_pickup": True}
+    assert "If you have collected" in Templates().write("1", OrderEmail.RETURN, "", "en", values).text
 
 
 def test_each_dispute_reaches_the_owner_once() -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.orders import LineItem
+from services.contracts.prices import ShippingMethod
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.api import withdrawals
 from services.orders.emails.budget import EmailBudget, is_counted
@@ -24,6 +25,7 @@ from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.notifications import OrderEmail
+from services.orders.staff.shipping_export import for_carrier
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.records import encode
@@ -73,6 +75,34 @@ def test_a_partial_withdrawal_takes_unshipped_units_first_and_the_rest_can_follo
     sale.do(fulfilment_rules.request_return, ONE_CUP, "too blue")
     declare(sale)
     assert [one.state for one in sale.found.returns.values()] == ["approved", "approved"]
+
+
+def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
+    sale = cups()
+    assert (declare(sale, ONE_CUP), declare(sale, ONE_CUP), sale.balance.granted) == ("applied", "applied", 2000)
+
+
+@pytest.mark.parametrize(("has_left", "granted"), [(0, 3490), (1, 2000), (3, 0)])
+def test_after_the_handover_staff_decide_whether_the_parcel_has_left(has_left: int, granted: int) -> None:
+    sale = cups()
+    sale.do(fulfilment_rules.hand_over)
+    assert not sale.accepts(fulfilment_rules.change_address, b"", is_staff=False)
+    assert (declare(sale), sale.balance.granted) == ("open", 0)
+    if has_left:
+        sale.do(fulfilment_rules.ship, (LineItem("cup", has_left),), "Post", "P")
+    sale.do(withdrawal_rules.apply, 1, ())
+    order = sale.found.order
+    assert (sale.balance.granted, order.lines[0].returning, order.attention_codes) == (granted, has_left, ())
+    sale.audit()
+
+
+def test_an_uncollected_pickup_needs_attention_until_it_is_back_on_the_shelf() -> None:
+    sale = cups()
+    sale.do(Draft.set, quote=replace(sale.found.order.quote, shipping_method=ShippingMethod(is_pickup=True)))
+    sale.do(fulfilment_rules.ship, (LineItem("cup", 3),), "", "")
+    assert (declare(sale), sale.found.order.attention_codes) == ("applied", ("pickup_withdrawn",))
+    sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
+    assert not sale.found.order.needs_attention
 
 
 def test_cash_on_delivery_is_due_only_for_the_shipped_units_and_goes_back_with_them() -> None:
@@ -170,6 +200,7 @@ def test_strangers_use_up_nothing_of_the_customer() -> None:
     sale, record = cups(), withdrawal_rules.record_unconfirmed
     for source, most in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
         assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == most
+    assert for_carrier(sale.found, now_ms(), Restore()) == [LineItem("cup", 3)]
     sale.deliver(cup=1)
     assert (sale.found.grants, declare(sale)) == ({}, "applied")
 
@@ -221,7 +252,6 @@ async def test_without_the_link_it_is_only_recorded(
         assert part in message.text
     assert ("Byron" in message.text, "eve@" in message.text) == (False, False)
 
-    await send(paid, order["number"], "eve@example.com")  # a repetition
     await send(paid, order["number"], "eve@example.com", items="spam")  # over the limit
     await count_becomes(store, DECLARATIONS, 2)
 
@@ -233,7 +263,9 @@ async def test_without_the_link_it_is_only_recorded(
     overview = await paid.get(f"{path}/overview", guest)
     assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
     await send(paid, order["number"])
-    assert "Ada Byron" in (await outbox.next("order-withdrawal")).text
+    assert "Byron" not in (await outbox.next("order-withdrawal")).text  # paying does not verify the mailbox
+    assert "Byron" not in str(await paid.get(f"{path}/overview", guest))
+    assert "Byron" in str(await paid.get(f"{path}/overview", paid.staff))
     await problem(await paid.say(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
     await problem(await paid.say(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
     assert (await paid.did(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
@@ -247,7 +279,7 @@ async def test_without_the_link_it_is_only_recorded(
     assert exports["data"][0]["withdrawals"][0]["name"] == "Ada Byron"
     assert not [record.key async for record in store.scan(prefix=b"orders/") if b"Byron" in record.value]
     await paid.did(guest, f"{path}/erase-contact")
-    assert (await paid.get(f"{path}/overview", guest))["withdrawals"][0]["name"] == ""
+    assert (await paid.get(f"{path}/overview", paid.staff))["withdrawals"][0]["name"] == ""
     assert (await audit(store)).is_clean
 
 

@@ -111,10 +111,10 @@ async def test_a_refunded_unit_is_not_refunded_again_when_it_comes_back(paid: Pa
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     one = [{"sku": "cup", "quantity": 1}]
     await paid.did(paid.staff, f"{path}/refunds", {"lines": one, "reason": "one is broken"})
-    for number, refund in ((1, None), (2, 2)):
+    for number, amount, refund in ((1, 0, None), (2, 1250, 2)):
         await paid.did(paid.buyer, f"{path}/returns", {"lines": one, "reason": "broken"})
         await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
-        received = await paid.did(paid.staff, f"{path}/returns/{number}/receive", {"note": "broken, yes"})
+        received = await paid.did(paid.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount})
         assert received["grant"] == refund
     await paid.becomes(order, refunded=2500)
 

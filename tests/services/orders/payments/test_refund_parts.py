@@ -57,9 +57,9 @@ def deliver_all(rules: OrderRules) -> None:
         rules.deliver(number)
 
 
-def send_back(rules: OrderRules, sku: str, count: int = 1) -> None:
-    rules.ask_to_return(sku, count, is_accepted=True)
-    rules.command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), None, ""))
+def send_back(rules: OrderRules, sku: str, amount: int | None = None) -> None:
+    rules.ask_to_return(sku, 1, is_accepted=True)
+    rules.command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), amount, ""))
 
 
 def given_back(rules: OrderRules) -> tuple[Taxed, ...]:
@@ -137,7 +137,7 @@ def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> N
         deliver_all(rules)
         rules.refund_line("cup", 3000, is_amount=True)
         send_back(rules, "pot")
-        send_back(rules, "cup")
+        send_back(rules, "cup", 7600)
         scratch, bulb, lamp = rules.full_order().grants.values()
         assert scratch.by_rate == (Taxed(19000, 2521, 479, 3000),)
         assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (whole_line(rules.order.lines[1]),))
@@ -170,10 +170,10 @@ def test_a_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
         lose(rules, 1, 1)
-        rules.cancel_line("cup", 1)
+        rules.cancel_line("cup", 1, amount=0)
         assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
         rules.deliver(1)
-        send_back(rules, "cup")
+        send_back(rules, "cup", 1000)
         assert rules.order.refunded == 2000
 
 
@@ -182,8 +182,8 @@ def test_the_refund_of_a_cancelled_unit_leaves_the_other_unit_refundable() -> No
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
         lose(rules, 1, 1)
-        rules.cancel_line("cup", 1)
-        rules.refund_line("cup", 1)
+        rules.cancel_line("cup", 1, amount=0)
+        rules.refund_line("cup", 1000, is_amount=True)
         assert rules.order.refunded == 2000
 
 
@@ -218,22 +218,10 @@ def test_a_refunded_unit_of_a_lost_parcel_is_not_shipped_again() -> None:
         rules.ship("cup", 3)
         rules.refund_line("cup", 1)
         lose(rules, 1, 3)
-        for count in (3, 2, 1):
-            rules.ship("cup", count)
-        assert rules.order.lines[0].shipped == 2
-        rules.cancel_line("cup", 1)
+        rules.ship("cup", 3)
+        assert rules.order.lines[0].shipped == 0
+        rules.cancel_line("cup", 1, amount=0)
         assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
-
-
-def test_a_refund_does_not_count_for_a_parcel_that_left_later() -> None:
-    with sold([Item(1000, 2, 0)]) as rules:
-        rules.ship("cup", 1)
-        rules.refund_line("cup", 1)
-        rules.wait(1)
-        rules.ship("cup", 1)
-        lose(rules, 2, 1)
-        rules.cancel_line("cup", 1)
-        assert rules.order.refunded == 2000
 
 
 def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
@@ -266,7 +254,7 @@ def test_a_lost_unit_whose_refund_has_failed_is_paid_once(steps: str) -> None:
             "fail": partial(rules.a_refund_fails_later, 1),
             "lose": partial(lose, rules, 1, 1),
             "settle": partial(rules.settle_outside, 1),
-            "cancel": partial(rules.cancel_line, "cup", 1),
+            "cancel": partial(rules.cancel_line, "cup", 1, amount=0),
         }
         for step in steps.split():
             do[step]()

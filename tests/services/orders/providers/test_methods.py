@@ -19,7 +19,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.payments import payment_jobs, reconciliation_rounds
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
-from services.orders.records.unpaid_counts import SHOP_COUNT_KEY
+from services.orders.records.unpaid_counts import product_count_key
 from services.shared.store.ids import now_ms
 from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
 from tests.support.patience import PATIENCE_S
@@ -199,7 +199,7 @@ async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
     await paid.becomes(order, state="completed", payment_status="paid")
 
 
-async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_back(
+async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_back(
     paid: PaidShop, store: kvstore.Client
 ) -> None:
     order, _ = await begun(paid, "cash_on_delivery", "authorised")
@@ -213,7 +213,7 @@ async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_b
     await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
     await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
     await paid.becomes(order, state="cancelled", captured=0)
-    count = await store.get(SHOP_COUNT_KEY)
+    count = await store.get(product_count_key("cup"))
     assert count is not None
     assert int(count.value) == 0
     assert not (await audit(store)).violations

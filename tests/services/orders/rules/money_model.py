@@ -18,7 +18,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from services.contracts.orders import Balance, LineItem, Payout, RefundLine
 from services.contracts.prices import PriceMode
 from services.orders.prices.calculation import Item
-from services.orders.rules import cancellation_rules, refund_rules
+from services.orders.records.restores import Restore
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, withdrawal_rules
+from services.orders.rules.actions import to_pack
+from services.orders.rules.fulfilment_rules import SHIPMENTS_MAX
 from services.shared.problems import Problem
 from tests.services.orders.rules.sale import Sale
 
@@ -37,6 +40,7 @@ class Debt:
     set_off: int = 0
     needs_staff: bool = False
     is_withdrawn: bool = False
+    is_manual: bool = False
 
 
 @dataclass
@@ -55,7 +59,7 @@ class Model:
     by_transfer: bool
     cancelled: Counter[str] = field(default_factory=Counter)
     returned: Counter[str] = field(default_factory=Counter)
-    waived: Counter[str] = field(default_factory=Counter)  # of the price of returned units
+    waived: Counter[str] = field(default_factory=Counter)  # by staff, for each product and for shipping
     debts: list[Debt] = field(default_factory=list)
     payouts: list[Transfer] = field(default_factory=list)
     dashboard: list[int] = field(default_factory=list)
@@ -104,13 +108,36 @@ class Model:
     def refunded_units(self, sku: str) -> int:
         return min(self.delivered[sku], sum(one.units[sku] for one in self.valid))
 
-    def worth(self, sku: str, units: int) -> int:
-        """Return the price of the cancelled units of a line and of `units` more, rounded half up."""
-        return int(Fraction(self.prices[sku] * (self.cancelled[sku] + units), self.ordered[sku]) + Fraction(1, 2))
+    def price(self, sku: str, before: int, count: int) -> int:
+        """Return the price of `count` units that follow `before` others, as far as it is left of the line."""
+        unit = Fraction(self.prices[sku], self.ordered[sku])
+        return min(int(unit * (before + count) + Fraction(1, 2)) - int(unit * before + Fraction(1, 2)), self.left(sku))
 
-    def worth_of_gone(self, sku: str) -> int:
-        """A unit that staff have refunded is the first one that the customer returns."""
-        return self.worth(sku, max(self.returned[sku], self.refunded_units(sku)))
+    def give_up(self, units: Counter[str], sku: str, count: int) -> dict[str, int]:
+        """Add to the cancelled or returned `units`, and return what is due for them."""
+        price = self.price(sku, self.cancelled[sku] + self.returned[sku], count)
+        units[sku] += count
+        return self.with_shipping(sku, price)
+
+    @property
+    def shortfall(self) -> Counter[str]:
+        """What the customer has paid for goods that they do not keep, less its own debts and what staff waived."""
+        gone = self.ordered if self.is_cancelled else self.cancelled + self.returned
+        short = Counter({SHIPPING: self.left(SHIPPING) * (gone == self.ordered) - self.waived[SHIPPING]})
+        short.update({sku: min(self.uncovered(sku), self.left(sku)) for sku in gone})
+        return +short if self.ungranted else Counter()
+
+    def uncovered(self, sku: str) -> int:
+        count = self.ordered[sku] if self.is_cancelled else self.cancelled[sku] + self.returned[sku]
+        paid = int(Fraction(self.prices[sku] * count, self.ordered[sku]) + Fraction(1, 2))
+        return paid - sum(debt.named[sku] for debt in self.valid if not debt.is_manual) - self.waived[sku]
+
+    def waive(self, due: Counter[str], granted: Counter[str]) -> None:
+        """If staff waive all that is left of a product, nothing of it remains uncovered."""
+        for name in +due:
+            rest = due[name] - granted[name]
+            is_all = name != SHIPPING and rest == self.left(name)
+            self.waived[name] += max(rest, self.uncovered(name) if is_all else 0)
 
     def with_shipping(self, sku: str, amount: int) -> dict[str, int]:
         keeps_nothing = self.cancelled + self.returned == self.ordered
@@ -137,12 +164,16 @@ class Model:
 
     def withdraw(self, debt: Debt) -> None:
         kept, debt.is_withdrawn = debt.amount - self.owed(debt), True
-        rest = Debt(kept, Counter(), Counter(), debt.set_off)
+        rest = Debt(kept, Counter(), Counter(), debt.set_off, is_manual=debt.is_manual)
         for name in self.prices:
             rest.named[name] = min(debt.named[name], kept - rest.named.total())
         for payout in self.payouts if kept else ():
             payout.debt = rest if payout.debt is debt else payout.debt
         self.debts += [rest] if kept else []
+        if debt.is_manual:
+            self.waived.clear()
+        else:
+            self.waive(debt.named, rest.named)
 
     def set_off(self) -> None:
         for debt in self.valid:
@@ -210,7 +241,8 @@ class Refunds(RuleBasedStateMachine):
         assert self.sale.accepts(refund_rules.refund, amount, "sorry", lines, shipping, **options) == is_allowed
         return is_allowed
 
-    def granted(self, debt: Debt, *, credit: bool) -> None:
+    def granted(self, debt: Debt, *, credit: bool, is_manual: bool = True) -> None:
+        debt.is_manual = is_manual
         if credit and not self.model.disputed and self.model.owed(debt):
             self.model.pay(debt, "store_credit")
 
@@ -230,7 +262,7 @@ class Refunds(RuleBasedStateMachine):
     @rule(sku=skus, count=counts, credit=st.booleans())
     def refund_units(self, sku: str, count: int, credit: bool) -> None:
         model, before = self.model, self.model.refunded_units(sku)
-        price = min(model.worth(sku, before + count) - model.worth(sku, before), model.left(sku))
+        price = model.price(sku, sum(debt.units[sku] for debt in model.valid if debt.is_manual), count)
         is_allowed = before + count <= model.delivered[sku] and min(price, model.ungranted) > 0
         if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
             self.granted(model.grant({sku: price}, **{sku: count}), credit=credit)
@@ -244,13 +276,12 @@ class Refunds(RuleBasedStateMachine):
     @precondition(lambda self: self.model.ordered - self.model.delivered - self.model.cancelled)
     @rule(sku=skus, count=counts)
     def cancel_units(self, sku: str, count: int) -> None:
-        model, before = self.model, self.model.worth_of_gone(sku)
+        model = self.model
         after = model.cancelled + Counter({sku: count})
         is_allowed = after + model.delivered <= model.ordered and after != model.ordered and not model.is_cancelled
         assert self.sale.accepts(cancellation_rules.cancel_lines, (LineItem(sku, count),), "gone") == is_allowed
         if is_allowed:
-            model.cancelled = after
-            model.grant(model.with_shipping(sku, min(model.worth_of_gone(sku) - before, model.left(sku))))
+            model.grant(model.give_up(model.cancelled, sku, count))
 
     @precondition(lambda self: not self.model.delivered and not self.model.is_cancelled)
     @rule()
@@ -260,23 +291,60 @@ class Refunds(RuleBasedStateMachine):
         self.model.grant_everything()
 
     @precondition(lambda self: self.model.delivered - self.model.returned)
-    @rule(pick=picks, count=counts, agreed=st.none() | st.just(0) | amounts)
-    def receive_a_return(self, pick: int, count: int, agreed: int | None) -> None:
+    @rule(pick=picks, count=counts, agreed=st.none() | st.just(0) | amounts, credit=st.booleans())
+    def receive_a_return(self, pick: int, count: int, agreed: int | None, credit: bool) -> None:
         model, kept = self.model, self.model.delivered - self.model.returned
         sku = list(kept)[pick % len(kept)]
-        count, before, is_allowed = min(count, kept[sku]), model.worth_of_gone(sku), (agreed or 0) <= model.ungranted
+        count, error = min(count, kept[sku]), "amount_too_large" if (agreed or 0) > model.ungranted else None
+        was_refunded = any(debt.is_manual and debt.named[sku] for debt in model.valid)
+        if agreed is None and was_refunded and model.left(sku) and model.ungranted:
+            error = "refund_amount_required"
         try:
-            self.sale.receive(sku, count, agreed)
-        except Problem:
-            assert not is_allowed
+            self.sale.receive(sku, count, agreed, to_credit=credit and not model.disputed)
+        except Problem as problem:
+            if problem.code != error:
+                raise
             return
-        assert is_allowed
-        model.returned[sku] += count
-        after, granted = model.worth_of_gone(sku), model.prices[sku] - model.left(sku)
-        price = after - max(before, granted + model.waived[sku])
-        model.waived[sku] += 0 if agreed is None else max(0, price - agreed)
-        units = min(count, model.returned[sku] - model.refunded_units(sku)) if price > 0 else 0
-        model.grant(model.with_shipping(sku, price), agreed, **{sku: units})
+        assert error is None
+        due = model.give_up(model.returned, sku, count)
+        debt = model.grant(due, agreed, **{sku: count if due[sku] else 0})
+        if agreed is not None:
+            model.waive(Counter(due), debt.named)
+        self.granted(debt, credit=credit, is_manual=False)
+
+    @precondition(lambda self: self.model.shortfall)
+    @rule()
+    def accept_the_shortfall(self) -> None:
+        self.sale.do(payment_rules.attend, "refund_incomplete")
+        self.model.waive(self.model.shortfall, Counter())
+
+    @precondition(lambda self: self.model.delivered)
+    @rule(sku=skus, count=counts)
+    def send_a_replacement(self, sku: str, count: int) -> None:
+        """The model does not change, because a replacement causes no debt and no document."""
+        order = self.sale.found.order
+        is_allowed = count <= self.model.delivered[sku] and not order.holds and order.shipments < SHIPMENTS_MAX
+        assert self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "") == is_allowed
+        assert self.sale.found.order.lines == order.lines
+
+    @precondition(lambda self: len(self.sale.found.order.withdrawals) < 5 and to_pack(self.sale.found, 1, Restore()))
+    @rule(has_left=st.booleans())
+    def withdraw_after_the_handover(self, has_left: bool) -> None:
+        model, sale, packed = self.model, self.sale, to_pack(self.sale.found, 1, Restore())[0]
+        sale.do(fulfilment_rules.hand_over)
+        sale.do(withdrawal_rules.declare, "Ada", (LineItem(packed.sku, 1),), needs_staff=False)
+        self.compare_money()
+        if has_left:
+            sale.deliver(**{packed.sku: packed.quantity})
+            model.delivered[packed.sku] += packed.quantity
+        sale.do(withdrawal_rules.apply, len(sale.found.order.withdrawals), ())
+        if has_left:
+            sale.do(fulfilment_rules.close_return, sale.found.order.returns, "it never arrived")
+        elif (model.ordered - model.cancelled).total() == 1:
+            model.is_cancelled = True
+            model.grant_everything()
+        else:
+            model.grant(model.give_up(model.cancelled, packed.sku, 1))
 
     def number_of(self, debt: Debt) -> int:
         numbers = [one.number for one in self.sale.found.grants.values() if one.origin != "provider"]
@@ -373,6 +441,7 @@ class Refunds(RuleBasedStateMachine):
         assert bool({"refund_failed", "refund_by_hand"} & set(found.order.attention_codes)) == any(for_staff)
         refunds = [(one.grant, one.amount, one.state) for one in found.refunds.values() if one.origin == "shop"]
         assert refunds == [(self.number_of(one.debt), one.amount, one.state) for one in model.payouts]
+        assert ("refund_incomplete" in found.order.attention_codes) == bool(model.shortfall)
         assert model.ungranted >= 0
         assert all(model.left(name) >= 0 for name in model.prices)
         if model.is_cancelled and not model.unpaid and not model.sent("pending"):

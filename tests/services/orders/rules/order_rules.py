@@ -48,7 +48,7 @@ from services.orders.rules import (
     reconciliation_rules,
     refund_rules,
 )
-from services.orders.rules.actions import overview_of
+from services.orders.rules.actions import overview_of, to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -270,12 +270,17 @@ class OrderRules(RuleBasedStateMachine):
             assert not any(line.shipped for line in before.lines)
             assert self.order.state in (OrderState.CANCELLING, OrderState.CANCELLED)
 
-    @rule(sku=st.sampled_from(SKUS), count=quantity, restocked=st.integers(0, 2))
-    def cancel_line(self, sku: str, count: int, restocked: int = 0) -> None:
+    @rule(sku=st.sampled_from(SKUS), count=quantity, restocked=st.integers(0, 2), amount=st.none() | st.integers(0, 9))
+    def cancel_line(self, sku: str, count: int, restocked: int = 0, amount: int | None = None) -> None:
         before = self.full_order()
         back = (LineItem(sku, restocked),) if restocked else ()
-        if self.command(lambda draft: cancellation_rules.cancel_lines(draft, (LineItem(sku, count),), "gone", back)):
+        goods = (LineItem(sku, count),)
+        if not self.command(lambda draft: cancellation_rules.cancel_lines(draft, goods, "gone", back, amount)):
+            return
+        if amount is None:
             self.no_more_went_back_than_they_still_had(before, {sku: count})
+        else:
+            assert granted(self.full_order()) == granted(before) + amount
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
         """Check grants. `gone` are the units that were cancelled or came back. At most their price is granted. All of
@@ -296,6 +301,25 @@ class OrderRules(RuleBasedStateMachine):
             assert before.captured >= before.owed
             assert self.full_order().has_address
             assert not before.holds
+
+    @rule()
+    def hand_over(self) -> None:
+        if to_pack(self.full_order(), self.now_ms, Restore()):
+            self.apply(fulfilment_rules.hand_over)
+
+    @precondition(lambda self: self.shelf.records and self.order.is_handed_over)
+    @invariant()
+    def only_open_units_are_handed_over(self) -> None:
+        assert self.order.state is OrderState.CONFIRMED
+        assert any(line.open for line in self.order.lines)
+
+    @rule(count=quantity)
+    def send_replacement(self, count: int) -> None:
+        before = self.full_order()
+        if self.command(lambda draft: fulfilment_rules.send_replacement(draft, (LineItem("cup", count),), "Post", "P")):
+            assert count <= before.order.lines[0].delivered
+            assert not before.order.holds
+            assert (self.order.lines, self.full_order().grants) == (before.order.lines, before.grants)
 
     @rule()
     def attend(self) -> None:
@@ -337,7 +361,7 @@ class OrderRules(RuleBasedStateMachine):
         """Lose a parcel. With `some`, lose only this number of units of its first product."""
         before = self.full_order()
         sent = before.shipments.get(number)
-        lost = None if some is None or sent is None else (LineItem(sent.lines[0].sku, some),)
+        lost = None if some is None or sent is None else (LineItem((sent.lines or sent.replacements)[0].sku, some),)
         if self.command(lambda draft: fulfilment_rules.lose(draft, number, lost, "nobody has seen it")):
             assert sent is not None
             self.is_to_be_shipped_again(before, sent.goods if lost is None else lost)
@@ -352,7 +376,7 @@ class OrderRules(RuleBasedStateMachine):
             self.is_to_be_shipped_again(before, before.shipments[number].goods)
 
     def is_to_be_shipped_again(self, before: FullOrder, goods: tuple[LineItem, ...]) -> None:
-        assert self.order.state is OrderState.CONFIRMED
+        assert self.order.state is (OrderState.CONFIRMED if goods else before.order.state)  # a replacement has none
         open_before = sum(line.open for line in before.order.lines)
         assert sum(line.open for line in self.order.lines) == open_before + sum(one.quantity for one in goods)
 
@@ -796,6 +820,7 @@ def _send_the_goods(rules: OrderRules) -> None:
             or rules.command(
                 lambda draft, goods=goods: cancellation_rules.cancel_lines(draft, goods, "it cannot be shipped")
             )
+            or rules.command(lambda draft, goods=goods: cancellation_rules.cancel_lines(draft, goods, "lost", (), 0))
         ):
             rules.command(lambda draft: cancellation_rules.cancel(draft, "it cannot be shipped"))
     for number, shipment in rules.full_order().shipments.items():

@@ -39,14 +39,14 @@ class Sale:
 
     def __init__(
         self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
-        *, by_transfer: bool = False, on_delivery: bool = False, is_paid: bool = True,
+        *, by_transfer: bool = False, on_delivery: bool = False, is_paid: bool = True, surcharge: int = 0,
     ) -> None:  # fmt: skip
         priced = calculate(list(items.values()), mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
         goods = zip(items.items(), priced.lines, strict=True)
         lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for (sku, item), line in goods)
         self._shop = OrderRules()
         self._shop.teardown()  # this restores the real limits
-        self._shop.place_quoted(lines, priced.quote)
+        self._shop.place_quoted(lines, replace(priced.quote, shipping_surcharge=surcharge))
         self._shop.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self._shop.order, is_invoiced=True)))])
         self.found = self._shop.full_order()
         self.documents: list[Document] = []
@@ -89,13 +89,13 @@ class Sale:
     def refund(self, amount: int | None = None, *lines: RefundLine, shipping: int = 0, to_credit: bool = False) -> None:
         self.do(refund_rules.refund, amount, "sorry", lines, shipping, to_credit=to_credit, in_addition=True)
 
-    def receive(self, sku: str, count: int = 1, agreed: int | None = None) -> None:
+    def receive(self, sku: str, count: int = 1, agreed: int | None = None, **options: bool) -> None:
         """Request, approve and receive a return, all in one change."""
 
         def receive(draft: Draft) -> None:
             number = fulfilment_rules.request_return(draft, (LineItem(sku, count),), "too blue").number
             fulfilment_rules.approve_return(draft, number, "")
-            fulfilment_rules.receive_return(draft, number, None, (), agreed, "")
+            fulfilment_rules.receive_return(draft, number, None, (), agreed, "", **options)
 
         self.do(receive)
 

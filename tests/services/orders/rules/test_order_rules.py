@@ -92,10 +92,10 @@ def test_a_refunded_unit_is_not_refunded_again(rules: OrderRules) -> None:
     price was refunded again."""
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
     rules.refund_line("cup", 1)
-    for refunded in (3, 6):
-        rules.ask_to_return("cup", 1, is_accepted=True)
-        rules.receive(rules.order.returns, None, None, None)
-        assert rules.order.refunded == refunded
+    rules.ask_to_return("cup", 1, is_accepted=True)
+    for amount, returned in (None, 0), (0, 1):
+        rules.receive(1, None, None, amount)
+        assert (rules.order.refunded, rules.returned()) == (3, returned)
 
 
 def test_the_customer_keeps_goodwill_when_goods_come_back(rules: OrderRules) -> None:

@@ -74,6 +74,7 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
     await paid.did(paid.staff, f"/v1/orders/{(await sold(express))['id']}/hold")
     order = await sold(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
+    assert order["quote"]["shipping_surcharge"] == 800
     staff = await (await pages.staff()).open("/staff/packing")
     await staff.waits_for(order["number"])
     before = (await pages.store.range(prefix=entries_of(Service.ORDERS), count_only=True)).count

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.services.orders.checkout.test_budget import PAGE, TRANSFER, mark_paid, placed, set_budget
+from tests.services.orders.checkout.test_budget import CASH, PAGE, TRANSFER, mark_paid, placed, set_budget
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
@@ -17,12 +17,29 @@ async def test_the_customer_is_told_that_the_goods_are_not_reserved_and_when_the
     )
     assert ("not reserved" in guest.text("#unreserved"), "IBAN" in guest.text("#instructions")) == (True, True)
     (order,) = (await paid.get("/v1/orders", paid.staff))["data"]
+    staff = await (await pages.staff()).open(f"/staff/orders/{order['id']}")
     await placed(paid, {"cup": 3}, None)
     assert "do not pay" in (await guest.open(f"/orders/{order['id']}")).text("#sold-out")
-    assert "owe a refund" in (await (await pages.staff()).open(f"/staff/orders/{order['id']}")).text("#sold-out")
-    paid.buyer = paid.staff
-    await mark_paid(paid, order)
+    await staff.submit("mark-paid-1", {"reference": "statement 1"}, 409)
+    assert "restock" in staff.text("#sold-out")
+    await staff.submit("mark-paid-1", {"if_sold_out": "wait"})
+    assert "Mark as done" not in staff.text("#attention-paid_without_stock")
+    assert "payment has arrived" in (await guest.open()).text("#waits")
+    assert "do not pay" not in guest.text()
+    assert "not paid yet" not in (await guest.open("/cart")).text()
+    await staff.submit("mark-paid-1", {"if_sold_out": "refund"})
     assert "no longer available" in (await guest.open(f"/orders/{order['id']}")).text("#waits")
+
+
+async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
+    await set_budget(pages.paid)
+    first, second = [await placed(pages.paid, {"cup": 6}, CASH) for _ in range(2)]
+    staff = await (await pages.staff()).open(f"/staff/orders/{first['id']}")
+    assert "Accept order" in staff.text("#hold")
+    await staff.submit("release", {})
+    assert await pages.paid.stock_of("cup") == (4, 0, 6)
+    assert "restock" in (await staff.open(f"/staff/orders/{second['id']}")).text("#sold-out")
+    assert staff.text("#hold").endswith("or cancel it.")  # neither "Accept order" nor "Put on hold"
 
 
 async def test_staff_cancel_unpaid_orders_in_bulk_but_none_that_was_paid_meanwhile(pages: Pages) -> None:
@@ -30,7 +47,8 @@ async def test_staff_cancel_unpaid_orders_in_bulk_but_none_that_was_paid_meanwhi
     honest, *fake = [await placed(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
     staff = await (await pages.staff()).open("/staff/orders?state=pending_payment")
     await mark_paid(paid, honest)
-    await staff.submit("cancel-unpaid", {})
+    assert "order-" not in str(staff.fields("cancel-unpaid", {}))
+    await staff.submit("cancel-unpaid", {f"order-{order['id']}": True for order in (honest, *fake)})
     assert "2 of 3" in staff.text("main")
     for one in fake:
         await paid.becomes(one, state="cancelled")

@@ -185,7 +185,7 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         await staff.open(f"/staff/orders/{order['id']}")
         await staff.waits_for("The bank transfer has not arrived yet", "#waits")
         await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
-        assert "wait for the rest" in staff.text("#payment-1")
+        assert "wait for the rest" in staff.text("#actions")
         await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
         assert "statement 7" in staff.text("#payment-1")
         await staff.submit("cancel", {"reason": "sold out"})

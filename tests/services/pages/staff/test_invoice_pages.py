@@ -42,7 +42,9 @@ async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     await staff.submit("reissue", {"billing_postal_code": "x"}, 422)
     assert staff.page.select("[name=billing_postal_code][aria-invalid]")
     await staff.submit("reissue", {"billing_name": "Adah Right", "billing_postal_code": ADDRESS["postal_code"]})
-    await staff.open(str(staff.page.select("#documents a")[2]["href"]))
+    cancellation, reissued = (str(link["href"]) for link in staff.page.select("#documents a")[1:3])
+    assert "Total -€25.00 €0.00 -€25.00" in (await staff.open(cancellation)).text("#taxes tfoot")
+    assert "-€" not in (await staff.open(reissued)).text("#document")
     assert "Adah Right" in staff.text("#buyer")
     await (await staff.open("/staff/invoices")).submit(
         "export", {"issued_from": "2020-01-01", "issued_to": "2999-01-01"}

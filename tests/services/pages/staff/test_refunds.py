@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import API_KEY
+from tests.support.shop.shop import problem
 
 
 async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
@@ -52,6 +53,24 @@ async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(page
     await staff.submit("pay-as-credit-2")
     await customer.waits_for("Refunds granted €10.50 Refunded €10.50 Still to be refunded €0.00", "#sums")
     assert "Withdrawn €2.00 late Message from the shop: we agreed on a voucher" in customer.text("#grant-1")
+    assert "As store credit" in customer.text("#grant-2")
+
+
+async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages: Pages) -> None:
+    customer, staff = await paid_order(pages, cups=2)
+    await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
+    await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
+    await staff.waits_for("Refunded €3.00", "#sums")
+    await staff.submit("return", {"pieces:cup": 1})
+    await staff.submit("approve-1", {"note": "yes"})
+    assert "Already granted in refund 1 · A cup: €3.00" in staff.text("#receive-1")
+    assert "Paid per unit: €12.50" in staff.text("#receive-1")
+    assert staff.page.select("#receive-1 [name=refund_amount][required]")
+    response = await pages.paid.say(pages.paid.staff, f"/v1{customer.url.path}/returns/1/receive", {"note": "here"})
+    await problem(response, 409, "refund_amount_required")
+
+    await staff.submit("receive-1", {"refund_amount": "12.50", "to_credit": "on"})
+    await customer.waits_for("Refunds granted €15.50 Refunded €15.50", "#sums")
     assert "As store credit" in customer.text("#grant-2")
 
 

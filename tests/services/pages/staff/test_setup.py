@@ -120,11 +120,12 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
     survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid.staff.headers)).json())["survey"]
     assert {one["sku"]: one["code"] for one in survey["obstacles"]} == {
         "anvil": "too_heavy", "book": "standard_rate", "flag": "no_shipping_currency", "gone": "sold_out",
+        "bread": "untaxed",
     }  # fmt: skip
     assert survey["variants"] - survey["buyable"] == 3
     await admin.open("/staff/setup")
     assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "To do"
-    while buttons := admin.page.select("#survey a"):  # each one opens a form that lacks only its figure
+    while buttons := admin.page.select("#survey a.button"):  # each one opens a form that lacks only its figure
         await admin.open(str(buttons[0]["href"]).partition("#")[0])
         form = str(admin.page.select("details[open]")[0]["id"]).removeprefix("open-")
         await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})

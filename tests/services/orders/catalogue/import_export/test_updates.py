@@ -17,6 +17,7 @@ from services.orders.catalogue.import_export.importer import Report
 from services.orders.records.products import STOCK
 from tests.services.orders.catalogue.import_export.files import imported, products, said
 from tests.services.orders.catalogue.import_export.test_importer import exported, png
+from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
 SUBSETS = int(os.environ.get("SUBSETS", "20"))
@@ -164,3 +165,29 @@ async def test_a_long_text_is_shown_where_it_differs(store: kvstore.Client) -> N
     await imported(store, file("old"))
     [change] = (await imported(store, file("new"), is_dry_run=True)).changes
     assert (change.old[-4:], change.new[-4:]) == ("aold", "anew")
+
+
+async def test_a_count_includes_unshipped_units_and_applies_once(store: kvstore.Client, tmp_path: Path) -> None:
+    async def count(units: str) -> list[str]:
+        return [code for _, code in said(await imported(store, as_file([row | {"Counted on the shelf": units}])))]
+
+    async with PaidShop(store, tmp_path) as paid:
+        await paid.shop.stock(paid.staff, "cup", 7)
+        (row,) = csv.DictReader(io.StringIO((await exported(store)).lstrip("\ufeff")))
+        order = await paid.placed({"cup": 2})
+        path = f"/v1/orders/{order['id']}"
+        await paid.did(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
+        await paid.get(f"{path}/payments/1?wait=15")
+        assert await count("10") == await count("10") == []
+        assert await count("") == ["stock_kept"]  # a colleague's copy of the export still has the old quantity
+        assert await paid.shop.on_hand("cup") == 8
+
+        (row,) = csv.DictReader(io.StringIO((await exported(store)).lstrip("\ufeff")))
+        assert await count("11") == []
+        await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
+        assert await count("11") == ["stock_kept"]  # although the shelf is back at the expected 10
+        assert await paid.shop.on_hand("cup") == 9
+
+        row = {"SKU": "cup"}
+        assert await count("0") == ["count_too_low"]
+        assert await paid.shop.on_hand("cup") == 0

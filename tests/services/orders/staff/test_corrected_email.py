@@ -1,0 +1,76 @@
+"""Correcting a guest's email address ends all access through the old one."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.admin.audit.run import audit
+from services.orders.order.contacts import verify_guest
+from services.orders.order.order_store import OrderStore
+from services.shared.problems import Problem
+from tests.services.orders.checkout.test_guests import guest, order
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Outbox, Person, problem
+
+MISTYPED: dict[str, Any] = {"payment": {"provider": "bank_transfer"}, "contact": {"email": "typo@example.com"}}
+CORRECT = {"email": "right@example.com"}
+
+
+async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox, orders, key = Outbox(), OrderStore(store), uuid.uuid4().hex
+    async with PaidShop(store, tmp_path, all_methods=True, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10)
+        old, path = await guest(paid, key=key, **MISTYPED)
+        old_code = {"code": re.findall(r"confirm=(\w+)", (await outbox.next("order-payment-due")).text)[0]}
+        await paid.did(old, f"{path}/confirm-email", old_code)
+        in_flight = await verify_guest(store, orders.apply, old.token)
+        await problem(await paid.say(old, f"{path}/email", CORRECT), 401, "invalid_token")
+        async with paid.shop.orders.get(f"{path}/events/stream", headers=old.headers) as stream:
+            await paid.did(paid.staff, f"{path}/email", CORRECT)
+            assert stream.status == 200
+            assert "email_changed" not in await stream.text()
+        await problem(await paid.shop.orders.get(path, headers=old.headers), 401, "invalid_token")
+        with pytest.raises(Problem, match="no such order"):
+            await orders.read_for(*in_flight)
+
+        email = await outbox.next("order-payment-due")
+        assert email.to == CORRECT["email"]
+        token, code = re.findall(r"token=(\S+)&confirm=(\w+)", email.text)[0]
+        new = Person(old.id, "", token)
+        await problem(await paid.say(new, f"{path}/confirm-email", old_code), 422, "unusable_value")
+        await paid.did(new, f"{path}/confirm-email", {"code": code})
+        for words, count in (("typo@", 0), ("right@", 1)):
+            assert len((await paid.get(f"/v1/staff-orders?q={words}", paid.staff))["data"]) == count
+
+        await paid.did(new, f"{path}/cancel", {})
+        replay = await (await order(paid, key=key, **MISTYPED)).json()
+        assert (replay["token"], replay["order"]["state"]) == (old.token, "pending_payment")
+        stored = b"".join([record.value async for record in store.scan(prefix=b"orders/")])
+        assert b"correct_email" in stored  # in the audit log
+        assert b"right@" not in stored
+        assert (await audit(store)).violations == []
+
+
+async def test_a_correction_bypasses_no_block_hold_or_erasure(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10)
+        (_, blocked), (_, path) = await guest(paid), await guest(paid, contact=CORRECT)
+        await paid.did(await paid.shop.admin(), f"{blocked}/block-email")
+        await problem(await paid.say(paid.staff, f"{blocked}/email", CORRECT), 409, "order_state")
+        await problem(await paid.say(paid.staff, f"{path}/email", {"email": paid.staff.email}), 403, "forbidden")
+        await paid.did(paid.staff, f"{path}/hold")
+        await paid.did(paid.staff, f"{path}/email", {"email": "Ada+2@example.com"})
+        codes = (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
+        assert codes == ["held_by_staff", "customer_blocked"]
+
+        buyer, erased = await guest(paid, contact=CORRECT)
+        await paid.did(buyer, f"{erased}/cancel", {})
+        await paid.did(buyer, f"{erased}/erase-contact")
+        for path in (erased, f"/v1/orders/{(await paid.placed({'cup': 1}))['id']}"):
+            await problem(await paid.say(paid.staff, f"{path}/email", CORRECT), 409, "order_state")

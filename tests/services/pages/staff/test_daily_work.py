@@ -1,0 +1,48 @@
+"""Staff record a transfer, count the shelf, replace an item, and find untaxed goods."""
+
+from __future__ import annotations
+
+from services.admin.audit.run import audit
+from tests.services.orders.catalogue.import_export.files import imported
+from tests.services.orders.emails.test_order_emails import ordered
+from tests.services.pages.conftest import Pages
+
+
+async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
+    placed = await ordered(pages.paid, payment={"provider": "bank_transfer"})
+    path, on_hand = f"/staff/orders/{placed['order']['id']}", pages.paid.shop.on_hand
+    staff = await (await pages.staff()).open(path)
+    await staff.waits_for("Mark as paid", "#actions > :first-child")
+    await staff.submit("email", {"email": "right@example.com"})
+    assert "right@example.com" in staff.text()
+    await staff.submit("mark-paid-1", {"reference": "statement 1"})
+
+    await staff.open("/staff/variant?sku=cup")
+    await staff.submit("save", {"on_shelf": 3, "delta": 1}, 422)
+    await staff.submit("save", {"delta": ""})
+    assert staff.text("#on-hand") == "2"
+
+    await (await staff.open(path)).submit("ship", {"carrier": "DHL", "tracking": "<b>1"})
+    assert staff.text("#shipment-1 a[href$='tracking-id=%3Cb%3E1']") == "<b>1"
+    assert "replace" not in staff.forms()
+    await staff.submit("deliver-1")
+    sums = staff.text("#sums")
+    await staff.submit("replace", {"pieces:cup": 1, "carrier": "", "tracking": "javascript:alert(1)"})
+    assert not staff.page.select("#shipment-2 a")
+    await staff.submit("lose-2", {"reason": "stolen"})
+    await staff.submit("replace", {"pieces:cup": 1})
+    await staff.submit("attend-replacement_failed")
+    assert await on_hand("cup") == 0
+    await staff.submit("replace", {"pieces:cup": 1}, 409)
+    await staff.submit("take-back-3", {"reason": "nobody at home"})
+    assert "attend-replacement_failed" in staff.forms()
+    assert (await on_hand("cup"), staff.text("#sums")) == (1, sums)
+    assert (await audit(pages.store)).violations == []
+
+
+async def test_setup_and_the_import_list_untaxed_goods(pages: Pages) -> None:
+    file = "Handle,Title,Variant SKU,Variant Price,Variant Taxable\na,A,a,9,false\nb,B,b,9,true\nc,C,c,9,false\n"
+    obstacles = (await imported(pages.store, file)).survey.obstacles
+    assert [sorted(obstacle.skus) for obstacle in obstacles if obstacle.code == "untaxed"] == [["a", "c"]]
+    staff = await (await pages.staff()).open("/staff/setup")
+    assert [link.text for link in staff.page.select("#survey small a")] == ["a", "c"]
