@@ -192,7 +192,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     staff.sees("#parts", "Receive return")
     staff.unfold("Receive return")
     staff.press("Receive and refund")
-    sees("#sums", f"Erstattet {total}")
+    sees("#sums", "Erstattet 42,40 €")  # without the surcharge for express
     audit = shop.audit()
     assert audit.returncode == 0, audit.stdout + audit.stderr
 

@@ -85,7 +85,7 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     assert (await elsewhere.open(f"{order}?token=wrong")).status == 404
     assert (await elsewhere.open(f"{order}/from-bank?token=of-the-provider")).url.path_qs == order
     staff = await (await pages.staff()).open(f"/staff{order}")
-    assert staff.text("#customer") == "Customer Guest"
+    assert staff.text("#customer > p") == "Guest"
     assert "Ring twice" in (await staff.submit("note", {"text": "Ring twice"})).text("#notes")
     await staff.submit("refund", {"reduction:cup": "26", "reason": "a scratch"}, 422)
     assert [one["name"] for one in staff.page.select("[aria-invalid]")] == ["reduction:cup"]
