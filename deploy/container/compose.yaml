@@ -181,6 +181,7 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
+      SHOP_LANGUAGE: ${SHOP_LANGUAGE:-en}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-https://localhost:8443}
     networks:
@@ -201,6 +202,7 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
+      SHOP_LANGUAGE: ${SHOP_LANGUAGE:-en}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-https://localhost:8443}
       PAYMENT_PROVIDERS: bank_transfer store_credit
@@ -241,6 +243,7 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/pages.pem
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
+      SHOP_LANGUAGE: ${SHOP_LANGUAGE:-en}
     networks:
       default: {ipv4_address: 172.30.74.5}
     command: >

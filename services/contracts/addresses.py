@@ -44,6 +44,8 @@ _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 # Here carriers go by the district and call the recipient, and few people know their postal code. The district stays
 # optional, because some cities have none, such as Dongguan.
 DELIVERED_BY_PHONE: Final = frozenset({"CN"})
+# Here nearly all houses have a number, which is written in digits. Many in Ireland and Malta have only a name.
+_NUMBERED: Final = (EU_COUNTRIES - {"IE", "MT"}) | {"AU", "BR", "CA", "CH", "GB", "IS", "LI", "MX", "NO", "NZ", "US"}
 # Each of these Chinese cities is also in the list of provinces.
 _MUNICIPALITIES: Final = ("北京", "上海", "天津", "重庆", "香港", "澳门")
 
@@ -121,6 +123,11 @@ def checked_address(given: AddressInput, pointer: str = "", *, is_for_invoice: b
         detail = "This postal code belongs to another state or province: check both"
         raise unusable_value(f"{pointer}/postal_code", "other_region", detail)
     return msgspec.structs.replace(given, postal_code=code, phone=phone)
+
+
+def lacks_house_number(country: str, line1: str, line2: str) -> bool:
+    """Guess whether the house number was forgotten. It may start `line2`, as in "12a", but not "2nd" or "2. OG"."""
+    return country in _NUMBERED and bool(re.fullmatch(r"\D+", line1)) and not re.match(r"\d+[A-Za-z]?\b(?!\.)", line2)
 
 
 class _Rules(NamedTuple):

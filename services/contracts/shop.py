@@ -7,6 +7,7 @@ import hashlib
 import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
+from itertools import groupby
 from typing import Annotated, Final
 
 import aiohttp
@@ -21,6 +22,7 @@ from services.contracts.catalogue.products import VariantBody
 from services.shared.colours import text_on
 from services.shared.emails.writing import SHOP_NAME
 from services.shared.http.connections import outgoing
+from services.shared.language import shop_language
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
 
@@ -63,10 +65,10 @@ class ShopBody(Struct, frozen=True):
     pages: tuple[PageLink, ...] = ()
 
     def pages_in(self, language: str) -> list[PageLink]:
-        """Return each of the owner's pages once, in this language if it exists in it."""
-        first = {one.name: one for one in reversed(self.pages)}
-        own = {one.name: one for one in self.pages if one.language == language}
-        return [one for _, one in sorted((first | own).items())]
+        """Return each of the owner's pages once, in this language, or else in the shop's, or else in any."""
+        ranks = {shop_language(): 1, language: 0}
+        ranked = sorted(self.pages, key=lambda page: (page.name, ranks.get(page.language, 2)))
+        return [next(versions) for _, versions in groupby(ranked, lambda page: page.name)]
 
     @property
     def shown_name(self) -> str:

@@ -56,7 +56,7 @@ def provider_options(command: F) -> F:
 )  # fmt: skip
 @click.option(
     "--language", envvar="SHOP_LANGUAGE", default="en", show_default=True,
-    help="The language of the products' texts, such as de or zh. Search uses it for stemming.",
+    help="The language for search, such as de or zh. Only SHOP_LANGUAGE also applies to emails.",
 )  # fmt: skip
 @provider_options
 @click.option(

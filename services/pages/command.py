@@ -53,6 +53,7 @@ def main(
       KVSTORE_URL           the cluster against which the pages check their clock
       KVSTORE_CLUSTER_FILE  a file that records its cluster id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
+      SHOP_LANGUAGE         the default language, such as de, the same for all processes. Default: en
       SHOP_TIME_ZONE        such as Europe/Berlin, the same for all processes. Default: UTC
 
     Start both services with --trusted-proxy and the address of this machine. Otherwise they treat all visitors as one

@@ -149,7 +149,7 @@ async def confirm_order(visit: Visit) -> str:
 
 
 async def change_address(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/ship-to"), visit.address())
+    await visit.command(order_path(visit, "/ship-to"), visit.confirmed_address())
     visit.say(N_("The delivery address has been updated."))
 
 

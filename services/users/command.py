@@ -98,6 +98,7 @@ def main(
       KVSTORE_URL           the store of this service
       KVSTORE_CLUSTER_FILE  a file that records that store's cluster id
       MAIL_URL              the SMTP server and the sender: see docs/shop/emails.md
+      SHOP_LANGUAGE         the default language, such as de, the same for all processes. Default: en
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
       USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets

@@ -52,7 +52,7 @@ _NEW_SETTINGS: Final = """\
 # Other sites whose pages may call the API, such as a storefront of your own. Put spaces between them.
 #CORS_ORIGINS='https://app.lamps.example'
 
-# The language of your products' texts. The search ignores the endings of its words.
+# The default language of pages, legal texts and emails. Search expects your products in it.
 #SHOP_LANGUAGE='en'
 
 # The time zone of pages, emails and invoices. Without it, they use UTC.

@@ -20,6 +20,7 @@ import kvstore
 from services.admin.access_keys import OF_EVERY_SHOP, give_access
 from services.admin.rights import SHOP_BACKUP
 from services.shared.auth.tokens import Role
+from services.shared.language import shop_language
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, new_file
 
@@ -46,7 +47,7 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
             # The account may exist: an earlier start may have ended before it showed the password.
             admin = await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
         async with kvstore.connect(store.url("orders")) as client:
-            owner = StoredOwner(email, os.environ.get("SHOP_LANGUAGE", "en")[:2], grant=Grant(admin.id, now_ms()))
+            owner = StoredOwner(email, shop_language(), grant=Grant(admin.id, now_ms()))
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It is shown only this once. You can change it under Account.", flush=True)

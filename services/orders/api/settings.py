@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
-from msgspec import Meta
+from msgspec import Meta, field
 from msgspec.structs import asdict, astuple, replace
 from PIL import Image
 
@@ -83,6 +83,7 @@ from services.shared.emails.writing import Templates
 from services.shared.events.records import Grant
 from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
+from services.shared.language import shop_language
 from services.shared.problems import Problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import now_ms, timestamp
@@ -135,14 +136,14 @@ class TestMailInput(RequestBody, frozen=True):
     email: Annotated[
         str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
     ]
-    language: Language = "en"
+    language: Language = field(default_factory=shop_language)
 
 
 class OwnerMailsInput(RequestBody, frozen=True):
     """Without an `email`, the owner gets no emails."""
 
     email: Annotated[str, Meta(max_length=254, examples=["owner@example.com"], extra_json_schema=EMAIL_SCHEMA)] | None
-    language: Language = "en"
+    language: Language = field(default_factory=shop_language)
     kinds: Annotated[tuple[OwnerMailKind, ...], Meta(max_length=len(OwnerMailKind))] = tuple(OwnerMailKind)
 
 

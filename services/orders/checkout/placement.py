@@ -87,6 +87,7 @@ from services.orders.rules.payment_rules import new_payment
 from services.orders.rules.staff_rights import OWN_ORDER
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import ANY_LINES, Name, RequestBody
+from services.shared.language import shop_tag
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -111,15 +112,18 @@ class OrderLineInput(LineItemInput, frozen=True):
     ] = ""
 
 
+_Language = Annotated[
+    str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="Default: the shop's.", examples=["en"])
+]
+
+
 class ContactInput(RequestBody, frozen=True):
     """Where the emails about an order go, and their language. Staff can find the order by `name`, the buyer's name."""
 
     email: Annotated[
         str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
     ]
-    language: Annotated[
-        str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="A language tag.", examples=["en"])
-    ] = "en"
+    language: _Language | UnsetType = UNSET
     name: Name | None = None
 
 
@@ -488,7 +492,8 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")
-    return ShipTo(**ship_to, email=email, language=contact.language, bill_to=bill_to, buyer_name=contact.name or "")
+    language = shop_tag() if contact.language is UNSET else contact.language
+    return ShipTo(**ship_to, email=email, language=language, bill_to=bill_to, buyer_name=contact.name or "")
 
 
 def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:

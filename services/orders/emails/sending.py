@@ -161,7 +161,8 @@ class OrderEmails:
             parcel = found.shipments[notice.number]
             carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
-        papers = await self._papers.recent(self._templates.language_of(language))
+        papers = await self._papers.recent(written := self._templates.language_of(language))
+        language = language if language.partition("-")[0] == written else written  # for months and countries
         values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
         if values.get("message"):
             message = await open_text(self._store, values["message"])

@@ -28,6 +28,7 @@ from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, T
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.shared.events.records import UNKNOWN_GRANT, Grant
+from services.shared.language import shop_language
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -95,14 +96,15 @@ def shop_in(record: kvstore.Record | None) -> ShopBody:
 
 
 async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[TextBody, int] | None:
-    """Return a text and its revision. If the shop has it only in another language, return that one and 0. Return
-    None if it has none. Raises `KvError`."""
+    """Return a text and its revision. If it is missing in this language, return it in the shop's or else in any
+    other, and 0. Return None if there is none. Raises `KvError`."""
     start = texts_of(name)
-    reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
-    own, other = (found.records for found in (await store.txn(success=reads)).ranges)
+    reads = [kvstore.Range(start + code.encode()) for code in (language, shop_language())]
+    reads.append(kvstore.Range(start, kvstore.prefix_end(start), 1))
+    own, default, other = (found.records for found in (await store.txn(success=reads)).ranges)
     if not other:
         return None
-    record = (own or other)[0]
+    record = (own or default or other)[0]
     body = TextBody(record.key.removeprefix(start).decode(), *astuple(decode_text(record.value)))
     return body, record.mod_revision if own else 0
 

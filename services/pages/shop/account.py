@@ -58,7 +58,7 @@ async def show_addresses(visit: Visit) -> View:
 async def add_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":  # show the fields of another country
         return (await show_addresses(visit)).response(visit)
-    await visit.users.send("POST", f"{_ME}/addresses", visit.address())
+    await visit.users.send("POST", f"{_ME}/addresses", visit.confirmed_address())
     visit.say(N_("Address saved."))
     return "/account/addresses"
 
@@ -77,7 +77,7 @@ async def change_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":
         return (await show_address(visit)).response(visit)
     headers = {"If-Match": visit.header_value("etag")}
-    await visit.users.send("PUT", f"{_ME}/addresses/{visit.part('id')}", visit.address(), headers=headers)
+    await visit.users.send("PUT", f"{_ME}/addresses/{visit.part('id')}", visit.confirmed_address(), headers=headers)
     visit.say(N_("Address saved."))
     return "/account/addresses"
 

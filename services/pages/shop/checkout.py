@@ -134,7 +134,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     body: dict[str, object] = {
         "expected_total": visit.number("total"),
         "expected_currency": visit.text("currency"),
-        "ship_to": ship_to,
+        "ship_to": visit.confirmed_address() if _is_new_address(visit) else ship_to,
     }
     if visit.text("email") or not visit.text("cart_id"):
         name = visit.text("buyer_name") or None
@@ -142,7 +142,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     if visit.text("note"):
         body["note"] = visit.text("note")
     if visit.text("has_billing"):
-        body["bill_to"] = visit.address(BILLING)
+        body["bill_to"] = visit.confirmed_address(BILLING)
     if visit.text("quoted_coupon"):
         body["coupon"] = visit.text("quoted_coupon")
     if visit.text("shipping_method"):

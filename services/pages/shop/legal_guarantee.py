@@ -10,16 +10,18 @@ from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
+from services.shared.language import shop_language
 
 NOTICES: Final = "/v1/shop/guarantee-notices"
 
 
 async def show_guarantee(visit: Visit) -> View:
-    """Show the notice in the reader's language, or else in English, or else in any that the shop has."""
+    """Show the notice in the reader's language, or else in the shop's, in English, or in any other."""
     if not visit.shop.is_in_eu:
         raise Refusal("not_found", 404)
     languages = await visit.orders.get(NOTICES, list[str])
-    language = min(languages, key=lambda one: (one != visit.reader.language, one != "en"), default="")
+    preferred = (visit.reader.language, shop_language(), "en", *languages)
+    language = next((code for code in preferred if code in languages), "")
     return View("shop/legal_guarantee.html", canonical="/legal-guarantee", language=language)
 
 

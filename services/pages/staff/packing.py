@@ -78,8 +78,8 @@ async def show_slips(visit: Visit) -> View:
 
 
 def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
-    """Return a slip in the customer's language, or in that of staff if the order has none."""
-    language = (slip.language or visit.reader.language).replace("_", "-")
+    """Return a slip in the customer's language, or in the shop's if the order has none."""
+    language = (slip.language or "").replace("_", "-")
     packed = {line.sku: line.quantity for line in slip.lines}
     reader = Reader(language, "", visit.site.zone, visit.site.overlay)
     is_follow_up = sum(line.shipped for line in slip.order.lines) > (sum(packed.values()) if slip.is_shipped else 0)

@@ -122,10 +122,10 @@ async def save_owner_emails(visit: Visit) -> None:
     visit.say(N_("Your changes have been saved."))
 
 
-def _text_path(visit: Visit) -> str:
-    if visit.part("language") not in visit.site.overlay.languages:
+def _text_path(visit: Visit, language: str = "") -> str:
+    if (language := language or visit.part("language")) not in visit.site.overlay.languages:
         raise Refusal("not_found", 404)
-    return f"{_SHOP}/texts/{visit.part('name')}/{visit.part('language')}"
+    return f"{_SHOP}/texts/{visit.part('name')}/{language}"
 
 
 async def add_page(visit: Visit) -> str:
@@ -134,7 +134,7 @@ async def add_page(visit: Visit) -> str:
         raise Refusal("invalid_body", 422)
     words = re.findall("[a-z0-9]+", anyascii(visit.text("name") or visit.text("title")).lower())
     name = "-".join(words)[:NAME_CHARS_MAX] or "page"
-    return f"/staff/setup/{name}/{visit.reader.language}?{urlencode({'title': visit.text('title')})}"
+    return f"/staff/setup/{name}/{visit.reader.default_language}?{urlencode({'title': visit.text('title')})}"
 
 
 async def show_text(visit: Visit) -> View:
@@ -145,8 +145,8 @@ async def show_text(visit: Visit) -> View:
         if refusal.code != "not_found":
             raise
     else:
-        etag = reply.headers["ETag"]
-        found = found if etag == _NO_TEXT else reply.decoded(TextBody)
+        etag, shown = reply.headers["ETag"], reply.decoded(TextBody)
+        found = TextBody(shown.language, "", found.title) if etag == _NO_TEXT else shown
     return View("staff/text.html", found=found, etag=etag, chars_max=TEXT_CHARS_MAX, title_max=NAME_CHARS_MAX)
 
 
@@ -157,6 +157,15 @@ async def save_text(visit: Visit) -> str:
     await visit.orders.send(method, _text_path(visit), body, headers=headers)
     visit.say(N_("Your changes have been saved."))
     return "/staff/setup"
+
+
+async def move_text(visit: Visit) -> None:
+    """Move a text that was saved under the wrong language to the editor's. It is copied first, so it cannot be lost."""
+    reply = await visit.orders.send("GET", source := _text_path(visit, visit.text("source")))
+    body = {"text": (found := reply.decoded(TextBody)).text, "title": found.title or None}
+    await visit.orders.send("PUT", _text_path(visit), body, headers={"If-None-Match": "*"})
+    await visit.orders.send("DELETE", source, headers={"If-Match": reply.headers["ETag"]})
+    visit.say(N_("Your changes have been saved."))
 
 
 _TEXT_PAGE: Final = f"/staff/setup/{{name:{PAGE_NAME}}}/{{language:[a-z][a-z]}}"
@@ -170,5 +179,5 @@ _ACTIONS: Final = {
 }
 PAGES: Final = [
     Page("/staff/setup", show_setup, Who.STAFF, _ACTIONS),
-    Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text}),
+    Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text, "move": move_text}),
 ]

@@ -1,7 +1,7 @@
 """The reader's language, and how the reader writes money, dates and addresses.
 
-The texts are in English, or in a language that has a catalogue. The formats do not depend on that: a
-browser that asks for French gets English texts, and 12,50 €.
+A browser that asks for a language without a catalogue, such as French, gets the shop's language. It keeps its own
+formats, such as 12,50 €, unless they contain words.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from services.contracts.addresses import COUNTRIES, DELIVERED_BY_PHONE, PostalAd
 from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
+from services.shared.language import shop_language, shop_tag
 from services.shared.overlay import NO_OVERLAY, Overlay
 
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
@@ -31,6 +32,7 @@ _FORMAT_LANGUAGES: Final = (
     "ar bg bn ca cs da de el en es et fa fi fr ga he hi hr hu id is it ja ko lt lv ms mt nb nl no pl pt ro ru sk sl sr "
     "sv th tr uk vi zh"
 )
+_STAFF_PATHS: Final = ("/staff", "/account/second-factor")
 _NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
 _ACCENTS: Final = dict.fromkeys(range(0x300, 0x370))  # the combining marks, which the order of names ignores
 _TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
@@ -59,8 +61,9 @@ class Reader:
     ) -> None:
         """`accept_language` is the browser's header. `chosen` is the language that the reader has chosen, or empty.
         If `path` is in the back office, a language also needs the staff's catalogue, so that no page mixes two."""
-        self.languages = overlay.staff_languages if path.startswith("/staff") else overlay.languages
+        self.languages = overlay.staff_languages if path.startswith(_STAFF_PATHS) else overlay.languages
         self.language, self._locale = negotiate(accept_language, chosen, self.languages)
+        self._dates = _date_locale(self._locale, self.language)
         self._zone = zone
         self._overlay = overlay
 
@@ -80,10 +83,10 @@ class Reader:
         power = min((len(str(size_bytes)) - 1) // 3, 3)
         unit = ("byte", "kilobyte", "megabyte", "gigabyte")[power]
         length: Literal["short", "long"] = "short" if power else "long"  # the short form of "2 bytes" is "2 byte"
-        return units.format_unit(round(size_bytes / 1000**power, 1), f"digital-{unit}", length, locale=self._locale)
+        return units.format_unit(round(size_bytes / 1000**power, 1), f"digital-{unit}", length, locale=self.language)
 
     def duration(self, seconds: float) -> str:
-        return dates.format_timedelta(round(seconds), threshold=2, locale=self._locale)
+        return dates.format_timedelta(round(seconds), threshold=2, locale=self.language)
 
     def money(self, amount: int, currency: str) -> str:
         """Return an amount of minor units with its currency."""
@@ -146,7 +149,7 @@ class Reader:
     def moment(self, timestamp: str) -> str:
         """Return the day and the time of a service's timestamp."""
         local = datetime.fromisoformat(timestamp).astimezone(self._zone)
-        return _minute(local.replace(second=0, microsecond=0, tzinfo=None), self._locale)
+        return _minute(local.replace(second=0, microsecond=0, tzinfo=None), self._dates)
 
     def deadline(self, timestamp: str) -> str:
         """Return a moment with its time zone. A reader in another zone must not miss it."""
@@ -159,10 +162,10 @@ class Reader:
     def clock(self, timestamp: str | float, length: str = "short") -> str:
         """Return the time of day of a service's timestamp, or of seconds since 1970."""
         moment = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else datetime.fromtimestamp(timestamp)
-        return dates.format_time(moment.astimezone(self._zone), length, locale=self._locale)
+        return dates.format_time(moment.astimezone(self._zone), length, locale=self._dates)
 
     def day(self, day: date) -> str:
-        return dates.format_date(day, "medium", locale=self._locale)
+        return dates.format_date(day, "medium", locale=self._dates)
 
     def now(self) -> datetime:
         """Return the present moment in the shop's time zone."""
@@ -172,6 +175,11 @@ class Reader:
         """Return the beginning of a day in the shop's time zone, as the services take it."""
         begins = datetime.combine(day + timedelta(days_later), datetime.min.time(), self._zone)
         return begins.astimezone(self._zone).isoformat()
+
+    @property
+    def default_language(self) -> str:
+        """The language of customers who ask for none."""
+        return shop_language(self._overlay.languages)
 
     @property
     def country(self) -> str:
@@ -209,18 +217,25 @@ def language_name(language: str) -> str:
 
 def negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
     """Return the language of the texts, and the locale of the formats."""
-    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages)
+    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages, shop_tag())
 
 
 @lru_cache(256)  # most browsers send one of a few headers
-def _negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
+def _negotiate(accept_language: str, chosen: str, languages: frozenset[str], default: str) -> tuple[str, Locale]:
     tags = [found for part in accept_language.split(",") if (found := _TAG.fullmatch(part)) and float(found[2] or 1)]
     tags.sort(key=lambda tag: -float(tag[2] or 1))
-    wanted = [locale for tag in tags if (locale := _locale(tag[1].lower(), languages))]
+    wanted = [locale for name in (*(tag[1].lower() for tag in tags), default) if (locale := _locale(name, languages))]
     spoken = next((locale.language for locale in wanted if locale.language in languages), "en")
     if chosen in languages and chosen != spoken:
         return chosen, next((locale for locale in wanted if locale.language == chosen), Locale(chosen))
     return spoken, wanted[0] if wanted else Locale(spoken)
+
+
+@cache
+def _date_locale(locale: Locale, language: str) -> Locale:
+    """Return `locale`, unless its dates would put words of another language on a page in `language`."""
+    is_usable = locale.language == language or not any(map(str.isalpha, _minute(datetime(2000, 1, 1), locale)))
+    return locale if is_usable else Locale(language)
 
 
 def _locale(tag: str, languages: frozenset[str]) -> Locale | None:

@@ -18,6 +18,7 @@ from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter
 from yarl import URL
 
+from services.contracts.addresses import lacks_house_number
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
 from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
@@ -445,6 +446,13 @@ class Visit:
     def address(self, prefix: str = "") -> dict[str, str]:
         """Return the fields of a postal address. In the form, their names begin with `prefix`."""
         return {name: self.text(prefix + name) for name in ADDRESS_FIELDS}
+
+    def confirmed_address(self, prefix: str = "") -> dict[str, str]:
+        """Like `address`, but raise `Refusal` if the house number is missing and the visitor has not confirmed that."""
+        address, is_confirmed = self.address(prefix), self.text(f"{prefix}no_house_number")
+        if not is_confirmed and lacks_house_number(address["country"], address["line1"], address["line2"]):
+            raise wrong_field(f"{prefix}line1", "no_house_number")
+        return address
 
 
 def as_typed(value: str) -> str:

@@ -16,6 +16,7 @@ from markupsafe import Markup, escape
 
 from services.shared.colours import WHITE
 from services.shared.emails.mailers import TEMPLATE_FAILED, EmailMessage, NotSent
+from services.shared.language import shop_language
 from services.shared.overlay import NO_OVERLAY, OverlaidTemplates, Overlay
 
 SHOP_NAME: Final = "kvstore shop"
@@ -23,6 +24,7 @@ SHOP_COLOUR: Final = "#0b6654"  # as `--accent` in the stylesheet of the pages
 SHOP_URL: Final = "http://127.0.0.1:8000"
 
 _OURS: Final = Path(__file__).parent / "templates"
+_STAFF_KINDS: Final = ("owner-summary", "test", "second-factor-changed", "wrong-codes")  # in the staff's catalogue
 _LINK: Final = re.compile(r"(.+?)[:：]?\n(https?://\S+)")
 
 
@@ -71,16 +73,17 @@ class Templates:
                 kinds[str(error)] = kind
         self.overlay.mistakes += [f"emails/{kind}.txt, or a file that it uses: {why}" for why, kind in kinds.items()]
 
-    def language_of(self, wanted: str) -> str:
-        """Return the language of the emails to a customer who wants one such as `zh` or `zh-CN`."""
+    def language_of(self, wanted: str, kind: str = "") -> str:
+        """Return the language of an email whose recipient wants one such as `zh` or `zh-CN`."""
         language = wanted.partition("-")[0]
-        return language if language in self.overlay.languages else "en"
+        offered = self.overlay.staff_languages if kind in _STAFF_KINDS else self.overlay.languages
+        return language if language in offered else shop_language(offered)
 
     def write(
         self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = ""
     ) -> EmailMessage:
         """Return an email. Raises `NotSent` `mail_template` if our own template fails."""
-        language = self.language_of(language)
+        language = self.language_of(language, kind)
         try:
             content = self._templates.render(f"{kind}.txt", lambda jinja: self._render(jinja, kind, language, values))
         except Exception as error:

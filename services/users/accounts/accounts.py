@@ -18,6 +18,7 @@ import kvstore
 from services.contracts.email_addresses import checked_email
 from services.shared.auth.tokens import Caller, Role
 from services.shared.events.records import suspend_subscriptions
+from services.shared.language import shop_language
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
@@ -95,7 +96,7 @@ class Accounts:
         age: int,
         origin: Origin,
         role: Role = Role.CUSTOMER,
-        language: str = "en",
+        language: str = "",
     ) -> User:
         """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
         `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
@@ -118,7 +119,7 @@ class Accounts:
                 now,
                 password_changed_ms=now,
                 is_email_confirmed=role is not Role.CUSTOMER,
-                language=language,
+                language=language or shop_language(),
             )
             index = await email_key(self._store, email)
             result = await self._store.txn(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from services.contracts.email_addresses import EMAIL_SCHEMA
 from services.contracts.users import GUEST_ORDERS_MAX
 from services.shared.auth.tokens import Role
 from services.shared.http.bodies import Name, RequestBody, Text
+from services.shared.language import shop_language
 from services.shared.store.ids import Id
 from services.users.authentication.passwords import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN
 from services.users.authentication.sessions import REFRESH_TOKEN_CHARS_MAX
@@ -45,7 +46,7 @@ class Registration(RequestBody, frozen=True):
     password: NewPassword
     name: PersonName
     age: Age = 0
-    language: Language = "en"
+    language: Language = field(default_factory=shop_language)
 
 
 class Credentials(RequestBody, frozen=True):

@@ -1,0 +1,98 @@
+"""SHOP_LANGUAGE as the default of pages, texts and emails."""
+
+from __future__ import annotations
+
+from datetime import UTC, date
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.contracts.shop import PageLink, ShopBody
+from services.pages.visitor.localization import Reader
+from services.shared.auth.tokens import Role
+from services.shared.emails.writing import Templates
+from services.users.service import create_staff
+from tests.services.orders.emails.test_order_emails import CARD, ordered
+from tests.services.pages.conftest import Pages
+from tests.support.imports import ROOT
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import PASSWORD, Outbox
+
+
+@pytest.fixture(autouse=True)
+def german(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHOP_LANGUAGE", "de")
+
+
+@pytest.mark.parametrize(
+    ("setting", "header", "path", "language", "country"),
+    [
+        ("de", "", "/", "de", ""),
+        ("de", "fr-FR, *", "/", "de", "FR"),
+        ("de", "fr, en;q=0.1", "/", "en", ""),
+        ("de_CH.UTF-8", "", "/", "de", "CH"),
+        ("fr", "", "/", "en", ""),
+        ("?", "", "/", "en", ""),
+        ("de", "de", "/staff", "en", ""),
+        ("de", "de", "/account/second-factor", "en", ""),
+        ("zh-CN", "de", "/staff", "zh", ""),
+    ],
+)
+def test_the_language_of_a_page(
+    monkeypatch: pytest.MonkeyPatch, setting: str, header: str, path: str, language: str, country: str
+) -> None:
+    monkeypatch.setenv("SHOP_LANGUAGE", setting)
+    reader = Reader(header, "", UTC, path=path)
+    assert (reader.language, reader.country) == (language, country)
+
+
+def test_formats_add_no_words_of_another_language() -> None:
+    french, staff, day = Reader("fr", "", UTC), Reader("de", "", UTC, path="/staff"), date(2026, 12, 31)
+    assert (french.duration(30), french.day(day)) == ("30 Sekunden", "31.12.2026")
+    assert (staff.duration(30), staff.day(day)) == ("30 seconds", "31.12.2026")
+
+
+def test_emails_fall_back_to_the_shops_language_if_it_has_their_texts() -> None:
+    assert [Templates().language_of(tag) for tag in ("", "fr", "en-GB")] == ["de", "de", "en"]
+    assert Templates().language_of("de", "owner-summary") == "en"
+
+
+async def test_orders_without_a_usable_language_get_german_emails(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, mailer=(outbox := Outbox())) as paid:
+        await paid.shop.stock(paid.staff, "cup", 2)
+        for contact in ({"email": "a@example.com"}, {"email": "b@example.com", "language": "fr"}):
+            await ordered(paid, contact=contact, payment=CARD)
+            assert '<html lang="de"' in (await outbox.next("order-paid")).html
+
+
+def test_the_footer_falls_back_to_the_shops_language() -> None:
+    shop = ShopBody(pages=tuple(PageLink("about", language, "") for language in ("da", "de", "en")))
+    assert [page.language for wanted in ("en", "zh") for page in shop.pages_in(wanted)] == ["en", "de"]
+
+
+def test_compose_passes_the_setting_to_the_pages_and_both_services() -> None:
+    assert (ROOT / "deploy/container/compose.yaml").read_text().count("${SHOP_LANGUAGE:-en}") == 3
+
+
+async def test_a_german_shop(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    await pages.serve(has_cache=True)
+    crawler, admin = await pages.guest(), await pages.staff(Role.ADMIN)
+    for path in ("/", "/missing"):
+        for headers, language in (({}, "de"), ({"Accept-Language": "en"}, "en"), ({}, "de")):
+            assert f'<html lang="{language}"' in (await crawler.open(path, **headers)).html
+    assert (
+        await create_staff(pages.store, "a@example.com", PASSWORD, "A", 0, Role.STAFF, replace=False)
+    ).language == "de"
+    account = {"email": "b@example.com", "password": PASSWORD, "name": "B", "age": 30}
+    assert (await (await pages.paid.shop.users.post("/v1/users", json=account)).json())["language"] == "de"
+
+    await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Unsere AGB"})  # as 3.0.0 saved it
+    assert (await crawler.open("/terms")).text("article p") == "Unsere AGB"
+    await admin.open(str(admin.page.select("#step-texts li a")[0]["href"]))
+    assert (await admin.submit("move")).text("textarea[lang=de]") == "Unsere AGB"
+    assert (await admin.open("/staff/setup/terms/en")).text("textarea") == ""
+
+    await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": "条款"})
+    monkeypatch.setenv("SHOP_LANGUAGE", "zh")  # unlike German, it does not sort first
+    assert (await pages.paid.get("/v1/shop/texts/terms/en", pages.paid.staff))["text"] == "条款"
