@@ -25,7 +25,7 @@ class ProductSummary(Struct, frozen=True):
     """A product in a list, once for all its variants. `sku`, `price` and `former_price` (0 if there is none) are those
     of the cheapest variant. `variants` is their number. `available` is the sum of their units that can be sold, or
     null if the stock of one is not counted. `picture` is the hash of the first image, or empty. `net_quantity` and
-    `prior_price` are those of the cheapest variant too."""
+    `prior_price` are those of the cheapest variant too. `is_similar` marks a product that is not an exact match."""
 
     id: int
     handle: str
@@ -41,6 +41,7 @@ class ProductSummary(Struct, frozen=True):
     is_active: bool
     net_quantity: str = ""
     prior_price: int = 0
+    is_similar: bool = False
 
 
 class SitemapPart(Struct, frozen=True):
@@ -64,7 +65,7 @@ class ProductList(Struct, frozen=True):
     products on all pages; it is null with `in_stock`, and in a partial list. `categories` is a menu in the order of
     the tree: the top categories, and those directly below the chosen category and below its ancestors. It leaves out
     other categories in which the search finds nothing. `is_approximate` is true if no product has the words as they
-    were typed, and these products have words that differ by one typo."""
+    were typed, and these products have similar words. `similar_count` is the part of `count` with `is_similar`."""
 
     data: list[ProductSummary]
     has_more: bool
@@ -72,3 +73,4 @@ class ProductList(Struct, frozen=True):
     count: int | None
     categories: list[CategoryCount]
     is_approximate: bool = False
+    similar_count: int = 0

@@ -27,14 +27,17 @@ async def show_home(visit: Visit) -> View:
     """Show the home page, or a list if the address has one of its parameters."""
     if any(map(visit.parameter, PARAMETERS)):
         return await show_products(visit)
-    listing = await read_listing(visit, is_active="true" if visit.is_staff else None, sort=Sort.NEWEST)
+    is_active = "true" if visit.is_staff else None
+    listing = await read_listing(visit, is_active=is_active, sort=Sort.NEWEST, sold_out_last="true")
     home, countries = await asyncio.gather(visit.setting("/v1/shop/home", HomeBody), cart.read_countries(visit))
     return View("shop/products.html", canonical="/", home=home, listing=listing, category=None, countries=countries)
 
 
 async def show_products(visit: Visit) -> View:
     is_active = "true" if visit.is_staff else None
-    listing, countries = await read_listing(visit, is_active=is_active), await cart.read_countries(visit)
+    sold_out_last = None if visit.parameter("sort") else "true"
+    listing = await read_listing(visit, is_active=is_active, include_similar="true", sold_out_last=sold_out_last)
+    countries = await cart.read_countries(visit)
     category = next((one for one in listing.page.categories if str(one.id) == visit.parameter("category")), None)
     if category is None and visit.parameter("category"):  # a link to a category that was deleted
         raise Refusal("not_found", 404)

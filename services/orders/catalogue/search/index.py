@@ -5,7 +5,8 @@ word costs about as much as one for a rare word, and the count of its results is
 
 Relevance is the sum over the words of a search. Each word counts once, by the best place in which a product has it: the
 name, then a label (brand, tag, option value, category, a part of a SKU), then the description. A whole word counts more
-than a prefix. A product with exactly the SKU or barcode that was typed comes first.
+than a prefix. A product with exactly the SKU or barcode that was typed comes first. Products that are only similar
+have a negative relevance, which puts them last in every order.
 
 Analysing the texts takes most of the time to index a product. A new index is therefore filled in two passes: `add`
 makes a product appear in lists, and `analyse` later adds its words.
@@ -28,8 +29,15 @@ from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import Sort
 from services.contracts.catalogue.products import PRICE_MAX
 from services.orders.catalogue.prior_prices import has_unconfirmed_price
-from services.orders.catalogue.search.typos import Vocabulary
-from services.orders.catalogue.search.words import Analyser, Wanted, code_of, words_of
+from services.orders.catalogue.search.typos import Vocabulary, spelled_like
+from services.orders.catalogue.search.words import (
+    PART_CHARS_MIN,
+    Analyser,
+    Wanted,
+    code_of,
+    without_noun_suffixes,
+    words_of,
+)
 from services.orders.records.compliance import brand_code
 from services.orders.records.products import Product, Variant
 
@@ -37,6 +45,7 @@ from services.orders.records.products import Product, Variant
 Extreme = tuple[str, str, str, int]
 K = TypeVar("K", str, int, Extreme)
 Key = tuple[int, str, int]  # the place of a product in a list: a number or a text to sort by, and then its id
+Matches = Iterable[tuple[int, BitMap]]  # the slots that match a word in each way, with the weight of that way
 
 # Of a description, and of all labels together: two pages. A longer text would hold up the process for too long.
 TEXT_CHARS_MAX: Final = 5000
@@ -44,6 +53,10 @@ TEXT_CHARS_MAX: Final = 5000
 EXPANSIONS_MAX: Final = 1000
 _DESCRIPTION_BEGINNING_MIN: Final = 4  # letters. Otherwise `red` would find each text with "reduced"
 _CORRECTED_WORDS_MAX: Final = 3  # of one search, because each needs a scan of similar terms
+_FEW: Final = 4  # similar products are added if the exact matches do not fill one row
+_INCOMPLETE_ENOUGH: Final = 12  # once this many similar products are found, worse ones that lack a word are left out
+_SIMILAR_WORDS_MAX: Final = 12  # a longer search finds only exact matches, because each word multiplies the levels
+_DISTINCTIVE_CHARS: Final = 5  # shorter words resemble each other by chance: "boot" and "book"
 _SORTED_MAX: Final = 1000  # at most 1,000 results are sorted. More are picked from the sorted list of all products
 _SORT_CHARS_MAX: Final = 100  # of a name. They stand in a cursor, which has room for 512 bytes
 _LAST: Final = "\U0010ffff"
@@ -51,6 +64,8 @@ _LAST: Final = "\U0010ffff"
 _IN_NAME: Final = (8, 5)
 _IN_LABEL: Final = (4, 3)
 _IN_DESCRIPTION: Final = (2, 1)
+_ENDING: Final = 6  # above a prefix, because an "Esstisch" is a table and a "Tischdecke" is not
+_WORD: Final = 1000  # for each word that a similar product matches: more than all other weights together
 _EXACT_CODE: Final = 1000  # more than all words of a search together
 
 
@@ -162,13 +177,38 @@ class Terms(Postings[str]):
         return self.having(term for one in ranges for term in islice(self.between(*one), EXPANSIONS_MAX))
 
 
+class NameTerms(Terms):
+    """Terms that are also found by their endings, which are the prefixes of the reversed terms."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._reversed = SortedList()
+
+    def _add_key(self, key: str) -> None:
+        super()._add_key(key)
+        if len(key) >= 2 * PART_CHARS_MIN and key.isalpha():
+            self._reversed.add(key[::-1])
+
+    def _remove_key(self, key: str) -> None:
+        super()._remove_key(key)
+        self._reversed.discard(key[::-1])
+
+    def ending_with(self, ending: str) -> BitMap:
+        """Return the slots with a compound that ends so. `ring` ends "Ohrring", but leaves too little of "Hering"."""
+        terms = islice(self._reversed.irange(ending[::-1], ending[::-1] + _LAST), EXPANSIONS_MAX)
+        return self.having(term[::-1] for term in terms if PART_CHARS_MIN <= len(ending) <= len(term) - PART_CHARS_MIN)
+
+
 class Found(NamedTuple):
-    """The slots that a text finds. `by_relevance` divides them by their relevance. `is_approximate` says that
-    the text was found only after correcting typos."""
+    """The slots that a text finds. `by_relevance` divides them by their relevance."""
 
     slots: BitMap
     by_relevance: dict[int, BitMap]
-    is_approximate: bool = False
+
+    @property
+    def last(self) -> BitMap:
+        """The slots with a negative relevance."""
+        return self.slots & BitMap().union(*(slots for level, slots in self.by_relevance.items() if level < 0))
 
 
 class SearchIndex:
@@ -182,7 +222,7 @@ class SearchIndex:
         self._slots: dict[int, int] = {}  # by the product's id
         self._entries: dict[int, Entry] = {}  # by slot
         self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
-        self._names, self._labels, self._descriptions, self._codes = Terms(), Terms(), Terms(), Terms()
+        self._names, self._labels, self._descriptions, self._codes = NameTerms(), Terms(), Terms(), Terms()
         self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
         self.goods, self.brands, self.unconfirmed = BitMap(), Postings[str](), SortedList()
         self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
@@ -254,8 +294,9 @@ class SearchIndex:
         for slot, name in enumerate(names.values()):
             self._category_terms.change(slot, set(), self._analyser.terms(name))
 
-    def find(self, text: str, among: BitMap) -> Found:
-        """Return those of the slots `among` that have all words of a text, or a SKU or barcode that begins with it."""
+    def find(self, text: str, among: BitMap, *, include_similar: bool = False) -> Found:
+        """Return those of the slots `among` that have all words of a text, or a SKU or barcode that begins with it.
+        If there are none, correct typos. With `include_similar`, add the closest products if there are only few."""
         levels = self._with_words(self._analyser.wanted(text), among)
         if not levels and not text.isascii():
             levels = self._with_words(self._analyser.wanted(text, single_characters=True), among)
@@ -270,24 +311,76 @@ class SearchIndex:
             begun = BitMap() if code.isalpha() else self._codes.beginning_with(code) & among
             levels |= {_EXACT_CODE: exact, 0: begun - found - exact}
             found |= begun | exact
-        if found:
-            return Found(found, levels)
-        levels = self._with_typos(self._analyser.wanted(text), among)
-        return Found(BitMap().union(*levels.values()), levels, is_approximate=bool(levels))
+        if len(found) < (_FEW if include_similar else 1) and not levels.get(_EXACT_CODE):
+            levels |= self._similar(text, among - found, has_exact=bool(found), is_loose=include_similar)
+        return Found(BitMap().union(*levels.values()), levels)
 
-    def _with_typos(self, words: list[Wanted], among: BitMap) -> dict[int, BitMap]:
-        """Return the same as `_with_words`, but allow one typo in each word that no product has. If all words are
-        known, allow one in any of them, because a typo may have produced another word."""
-        required = [word for word in words if word.is_required]
-        suspects = [word for word in required if not any(slots for _, slots in self._places_of(word))] or required
-        suspects = sorted(suspects, key=lambda word: -max(map(len, word.spellings)))[:_CORRECTED_WORDS_MAX]
-        kinds = (self._names, self._labels, self._category_terms, self._descriptions)
+    def _similar(self, text: str, among: BitMap, *, has_exact: bool, is_loose: bool) -> dict[int, BitMap]:
+        """Return the closest slots by a negative relevance, which grows with the number of words that they match.
+        They must match all words in a similar spelling. With `is_loose`, parts of words count too, and a third of the
+        Chinese characters is enough, or half of the words if no product matches exactly."""
+        wanted = self._analyser.wanted(without_noun_suffixes(text) if is_loose else text)
+        words = [word for word in wanted if word.is_required]
+        if not 0 < len(words) <= _SIMILAR_WORDS_MAX:
+            return {}
+        matches = {word: list(self._places_of(word)) for word in words}
+        unknown = [word for word in words if not any(slots for _, slots in matches[word])]
+        suspects = [] if has_exact else unknown or words  # a typo may have produced another word
+        spelled = [word for word in words if word.text.isalpha() and not word.is_ideograph]
+        for word in sorted(spelled, key=lambda word: (word not in unknown, -len(word.text)))[:_CORRECTED_WORDS_MAX]:
+            matches[word] += self._respelled(word, is_suspect=word in suspects)
+            matches[word] += self._compounds(word, is_suspect=word in suspects) if is_loose else ()
+        needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
+        levels = {0: among}
+        for word in words:
+            if is_loose and word.is_ideograph:  # only the last character of a run is a term, and it names the thing
+                needed = len(words) / 3
+                places = self._names.having([word.text]), self._names.beginning_with(word.text)
+                matches[word] += zip((_ENDING, _IN_LABEL[0]), places, strict=True)
+            factor = 3 if word is words[-1] else 2  # `green mug` is closer to other mugs than to other green things
+            weighted = [(_WORD + factor * weight, slots) for weight, slots in matches[word]]
+            levels = _raised(levels, [*weighted, (0, among)])
+        closest: dict[int, BitMap] = {}
+        for level in sorted(levels, reverse=True):
+            count, weight = divmod(level, _WORD)
+            is_close = count >= needed and weight > 3 * count * _IN_DESCRIPTION[0]  # descriptions are not enough
+            if count == len(words) or (is_close and sum(map(len, closest.values())) < _INCOMPLETE_ENOUGH):
+                closest[level - _WORD * (len(words) + 1)] = levels[level]
+        return closest
 
-        def corrected(word: Wanted) -> Wanted:
-            similar = (terms.vocabulary.similar(spelling) for terms in kinds for spelling in word.spellings)
-            return word._replace(whole=word.whole.union(*similar))
+    def _respelled(self, word: Wanted, *, is_suspect: bool) -> Matches:
+        """Match the similar terms of names with the same first two letters, and any typo of a suspect word."""
+        kinds = (self._names, self._labels, self._category_terms, self._descriptions) if is_suspect else ()
+        similar = {term for terms in kinds for text in word.spellings for term in terms.vocabulary.similar(text)}
+        for text in word.spellings:
+            if len(text) >= _DISTINCTIVE_CHARS:
+                similar |= spelled_like(text, islice(self._names.between(text[:2], text[:2] + _LAST), EXPANSIONS_MAX))
+        corrected = word._replace(whole=frozenset(similar), beginnings=frozenset())
+        return [(weight - 1, slots) for weight, slots in self._places_of(corrected)] if similar - word.whole else ()
 
-        return self._with_words([corrected(word) if word in suspects else word for word in words], among)
+    def _compounds(self, word: Wanted, *, is_suspect: bool) -> Matches:
+        """Match the names that end with a word, or contain its longest known first and last part. One part is enough
+        for a suspect word: `teetasse` is close to "Kaffeetasse"."""
+
+        def longest(parts: Iterable[str], containing: Callable[[str], BitMap]) -> BitMap:
+            for part in parts:
+                slots = self._names.having([part])
+                if slots := slots | containing(part) if len(part) >= _DISTINCTIVE_CHARS else slots:
+                    return slots
+            return BitMap()
+
+        for text in word.spellings:
+            cuts = range(PART_CHARS_MIN, len(text) - PART_CHARS_MIN + 1)
+            first = longest((text[:cut] for cut in reversed(cuts)), self._names.beginning_with)
+            last = longest((text[cut:] for cut in cuts), self._names.ending_with)
+            yield _ENDING, self._names.ending_with(text) | (first & last)
+            if is_suspect:
+                yield from zip(_IN_LABEL, (last, first), strict=True)
+
+    def with_last(self, slots: BitMap, product_ids: Iterable[int]) -> Found:
+        """Return a list of those slots that still exist, in which the given products come last."""
+        last = BitMap(map(self._slots.__getitem__, product_ids))
+        return Found(slots & self.all, {0: slots - last, -1: last})
 
     def find_in_names(self, text: str, among: BitMap) -> Found:
         """Return those of the slots `among` whose names contain all words of a text. This needs no `analyse`."""
@@ -305,7 +398,7 @@ class SearchIndex:
 
     def in_order(self, found: Found, sort: Sort, after: Place | None) -> Iterator[tuple[Place, Entry]]:
         """Iterate over the products that come after a place. The index must not change meanwhile."""
-        levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots}
+        levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots - found.last, -1: found.last}
         ordered = self.sorted_by(sort)
         for relevance in sorted(levels, reverse=True):
             if after is not None and relevance > after.relevance:
@@ -334,24 +427,15 @@ class SearchIndex:
         """Return the slots that have all required words, by their relevance."""
         levels = {0: among} if words else {}
         for word in words:
-            weights, seen = [], BitMap()
-            for weight, slots in sorted(self._places_of(word), key=lambda place: -place[0]):
-                weights.append((weight, slots - seen))
-                seen |= slots
-            if not word.is_required:
-                weights.append((0, among - seen))
-            raised: defaultdict[int, BitMap] = defaultdict(BitMap)
-            for weight, slots in weights:
-                for relevance, earlier in levels.items() if slots else ():
-                    if both := earlier & slots:
-                        raised[relevance + weight] |= both
-            levels = dict(raised)
+            levels = _raised(levels, [*self._places_of(word), *([] if word.is_required else [(0, among)])])
             if not levels:
                 break
         return levels
 
-    def _places_of(self, word: Wanted) -> Iterator[tuple[int, BitMap]]:
+    def _places_of(self, word: Wanted) -> Matches:
         """Yield the slots that have a word in each kind of place, with the weight of that place."""
+        if self._analyser.forms_compounds and word.is_required:
+            yield from ((_ENDING, self._names.ending_with(text)) for text in word.spellings)
         for terms, (whole, begun) in (
             (self._names, _IN_NAME),
             (self._labels, _IN_LABEL),
@@ -385,6 +469,19 @@ class SearchIndex:
             key, entries = _KEYS[sort], self._entries
             self._sorted[sort] = SortedKeyList(self.all, key=lambda slot: key(entries[slot]))
         return self._sorted[sort]
+
+
+def _raised(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap]:
+    """Add the weight of its best match to the relevance of each slot, and drop the slots without a match."""
+    raised: defaultdict[int, BitMap] = defaultdict(BitMap)
+    seen = BitMap()
+    for weight, slots in sorted(matches, key=lambda match: -match[0]):
+        if new := slots - seen:
+            seen |= new
+            for relevance, earlier in levels.items():
+                if both := earlier & new:
+                    raised[relevance + weight] |= both
+    return dict(raised)
 
 
 def extremes_of(product: Product) -> dict[Extreme, Variant]:

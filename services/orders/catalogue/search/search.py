@@ -86,6 +86,9 @@ Words = Annotated[
 InStock = Annotated[bool, Meta(description="True finds products that can be sold now, false the others.")]
 IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
 AllowPartial = Annotated[bool, Meta(description="Accept an incomplete list from a process that has just started.")]
+IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, follow them with the closest others.")]
+SoldOutLast = Annotated[bool, Meta(description="Without `q`, move sold-out products from the first pages to the end.")]
+Stock = dict[int, int | None]  # the units that can be sold by product id, or None if they are not counted
 
 
 class ProductsQuery(PageQuery, frozen=True):
@@ -101,6 +104,8 @@ class ProductsQuery(PageQuery, frozen=True):
     is_active: IsActive | None = None
     sort: Sort = Sort.RELEVANCE
     allow_partial: AllowPartial = False
+    include_similar: IncludeSimilar = False
+    sold_out_last: SoldOutLast = False
 
 
 class ProductSearch:
@@ -133,24 +138,49 @@ class ProductSearch:
         menu = list(self._menu(tree, found.slots, query.category))
         if query.category is not None:
             found = found._replace(slots=found.slots & self._in_category(tree, query.category))
+        similar_count = len(found.last)
+        stock: Stock = {}
+        if query.sold_out_last and query.q is None:
+            found = await self._sold_out_last(found, query, stock, may_be_stale)
         ordered = index.in_order(found, query.sort, after)
         examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
-        skus = [sku for _, entry in examined for sku in entry.counted_skus or ()]
-        levels = iter(await self._reads.get_many(map(on_hand_key, skus), may_be_stale=may_be_stale))
+        await self._read_stock([entry for _, entry in examined], stock, may_be_stale)
         shown: list[ProductSummary] = []
         for place, entry in examined:
-            available = _available(entry, levels)
+            available, is_similar = stock[entry.id], bool(query.q) and place.relevance < 0
             if query.in_stock in (None, available != 0):
                 if len(shown) == query.limit:
                     has_more = True
                     break
-                shown.append(body_of(ProductSummary, entry, available=available))
+                shown.append(body_of(ProductSummary, entry, available=available, is_similar=is_similar))
             after = place
         if is_partial and not shown:  # an empty list would claim that the shop has no such product
             raise _not_ready()
         cursor = cursor_of(msgspec.msgpack.encode(after)) if has_more else None
         count = len(found.slots) if query.in_stock is None and not is_partial else None
-        return ProductList(shown, has_more, cursor, count, menu, found.is_approximate)
+        is_approximate = 0 < similar_count == len(found.slots)
+        return ProductList(shown, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
+
+    async def _sold_out_last(self, found: Found, query: ProductsQuery, stock: Stock, may_be_stale: bool) -> Found:
+        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants of a list to its end. The first page
+        reads only as far as it needs to be full."""
+        index = self._index
+        for size in (*(() if query.starting_after else (query.limit * 5 // 4, query.limit * 3)), None):
+            head, _ = _affordable(islice(index.in_order(index.with_last(found.slots, ()), query.sort, None), size))
+            await self._read_stock([entry for _, entry in head], stock, may_be_stale)
+            if len(head) != size or sum(units != 0 for units in stock.values()) > query.limit:
+                break
+        return index.with_last(found.slots, (product_id for product_id, units in stock.items() if units == 0))
+
+    async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
+        """Add the products that `stock` does not contain yet."""
+        entries = [entry for entry in entries if entry.id not in stock]
+        keys = [on_hand_key(sku) for entry in entries for sku in entry.counted_skus or ()]
+        records: list[kvstore.Record | None] = []
+        for start in range(0, len(keys), VARIANTS_READ_MAX):
+            records += await self._reads.get_many(keys[start : start + VARIANTS_READ_MAX], may_be_stale=may_be_stale)
+        levels = iter(records)
+        stock.update((entry.id, _available(entry, levels)) for entry in entries)
 
     async def featured(
         self, product_ids: Sequence[int], category_ids: Sequence[int], *, may_be_stale: bool
@@ -168,13 +198,9 @@ class ProductSearch:
                 cover = next((entry.picture for _, entry in newest if entry.picture), "")
                 tiles.append(CategoryTile(one, tree.by_id[one].name, cover))
         entries = index.for_sale(product_ids)
-        skus = [sku for entry in entries for sku in entry.counted_skus or ()]
-        records: list[kvstore.Record | None] = []
-        for start in range(0, len(skus), VARIANTS_READ_MAX):
-            keys = map(on_hand_key, skus[start : start + VARIANTS_READ_MAX])
-            records += await self._reads.get_many(keys, may_be_stale=may_be_stale)
-        levels = iter(records)
-        return [body_of(ProductSummary, entry, available=_available(entry, levels)) for entry in entries], tiles
+        stock: Stock = {}
+        await self._read_stock(entries, stock, may_be_stale)
+        return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles
 
     async def _prepare(self, query: ProductsQuery, revision: int) -> bool:
         """Wait until the index can answer a query. Return false if it is still being filled, and the query allows
@@ -230,7 +256,9 @@ class ProductSearch:
             slots &= index.prices.having(index.prices.between(query.min_price, query.max_price))
         if query.q is None:
             return Found(slots, {0: slots})
-        return index.find_in_names(query.q, slots) if index.unanalysed else index.find(query.q, slots)
+        if index.unanalysed:
+            return index.find_in_names(query.q, slots)
+        return index.find(query.q, slots, include_similar=query.include_similar)
 
     # --- categories ---------------------------------------------------------------------------------------------------
 

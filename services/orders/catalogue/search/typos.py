@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import Final
 
 from rapidfuzz import process
 from rapidfuzz.distance import OSA
 
 _LETTERS_MIN: Final = 3  # a shorter word is one typo away from too many others
+_SIMILARITY_MIN: Final = 0.71  # allows two edits in seven letters, and three in eleven
 _GROUPS: Final = 2**15  # halves share a group by their hash, because a list for each would need much more memory
 
 
@@ -34,6 +36,12 @@ class Vocabulary:
         groups = [group for change in (-1, 0, 1) for group in _groups_of(word, len(word) + change)]
         terms = [term for group in groups for term in self._groups.get(group, ())]
         return {match[0] for match in process.extract(word, terms, scorer=OSA.distance, score_cutoff=1, limit=None)}
+
+
+def spelled_like(word: str, terms: Iterable[str]) -> set[str]:
+    """Return the terms that resemble a word. Longer ones may differ by more than one typo."""
+    matches = process.extract_iter(word, terms, scorer=OSA.normalized_similarity, score_cutoff=_SIMILARITY_MIN)
+    return {match[0] for match in matches if match[0].isalpha()}
 
 
 def _groups_of(word: str, length: int) -> tuple[int, ...]:

@@ -46,10 +46,13 @@ _RESPELLED: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe
 )
 # People type these between the words that count: "hoodies for men". A product need not have them.
 _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
+_GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
+_COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # "coffee cup" is one word in these
+_NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?![\u3400-\u9fff])")  # 枕头 means the same as 枕
 _TOKENS_CACHED: Final = 32_768  # about 10 MB: the usual words of a language, with the signs around them
 _TOKEN_CHARS_CACHED: Final = 24  # longer ones are whole Chinese sentences, which seldom come again
 _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
-_PART_CHARS_MIN: Final = 3  # of a word that is split. Shorter parts are mostly there by chance
+PART_CHARS_MIN: Final = 3  # of a word that is split. Shorter parts are mostly there by chance
 # Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
 # Scripts without spaces between words: the Unicode names of their characters begin like this.
@@ -62,12 +65,17 @@ _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 class Wanted(NamedTuple):
     """One word of a search, or one character in a script without spaces. A product has it if it has one of the terms
-    `whole`, or a term with one of the `beginnings`. `spellings` are the word itself and its stem."""
+    `whole`, or a term with one of the `beginnings`. `spellings` are its folded `text` and its stem."""
 
     whole: frozenset[str]
     beginnings: frozenset[str]
     is_required: bool
     spellings: frozenset[str]
+    text: str
+
+    @property
+    def is_ideograph(self) -> bool:
+        return bool(_IDEOGRAPH.match(self.text))
 
 
 class Analyser:
@@ -75,8 +83,11 @@ class Analyser:
     Chinese, the English one is used: such shops often have English words in their names."""
 
     def __init__(self, language: str) -> None:
+        language = re.split("[-_]", language.lower())[0]
+        self.forms_compounds = language in _COMPOUNDING
+        self._stop_words = _STOP_WORDS.union(_GERMAN_STOP_WORDS.split() if language == "de" else ())
         try:
-            self._stemmer = Stemmer.Stemmer(re.split("[-_]", language.lower())[0], 0)
+            self._stemmer = Stemmer.Stemmer(language, 0)
         except KeyError:
             self._stemmer = Stemmer.Stemmer("en", 0)
         self._cached = lru_cache(_TOKENS_CACHED)(self._terms_of_token)
@@ -107,7 +118,7 @@ class Analyser:
         parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
         is_alone = {run for word in words for run in _scripts(word) if len(run) == 1}
         stems = self._stems(text.lower().translate(_JOINED))
-        has_others = not _STOP_WORDS.issuperset(parts)
+        has_others = not self._stop_words.issuperset(parts)
         wanted = []
         for at, part in enumerate(parts):
             pairs = {"".join(pair) for pair in pairwise(parts[max(at - 1, 0) : at + 2])}
@@ -120,9 +131,9 @@ class Analyser:
                 whole = pairs
                 if part in is_alone or (single_characters and _IDEOGRAPH.match(part)):
                     beginnings.add(part)
-            is_required = not (has_others and part in _STOP_WORDS)
+            is_required = not (has_others and part in self._stop_words)
             spellings = frozenset((part, self._stemmer.stemWord(part)))
-            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), is_required, spellings))
+            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), is_required, spellings, part))
         return list(dict.fromkeys(wanted))
 
     def apart(self, text: str, is_term: Callable[[str], bool]) -> str:
@@ -132,7 +143,7 @@ class Analyser:
             return is_term(word) or is_term(self._stemmer.stemWord(word))
 
         def split(word: str) -> str:
-            cuts = range(_PART_CHARS_MIN, len(word) - _PART_CHARS_MIN + 1) if not is_known(word) else ()
+            cuts = range(PART_CHARS_MIN, len(word) - PART_CHARS_MIN + 1) if not is_known(word) else ()
             return next(
                 (f"{word[:at]} {word[at:]}" for at in cuts if is_known(word[:at]) and is_known(word[at:])), word
             )
@@ -164,6 +175,11 @@ class Analyser:
             if not _is_dense(word) and (folded := code_of(word)) != word:
                 stems[folded] = _runs(self._stemmer.stemWord(word[:WORD_CHARS_MAX]))
         return stems
+
+
+def without_noun_suffixes(text: str) -> str:
+    """Return a text without the Chinese suffixes that unrelated nouns share."""
+    return _NOUN_SUFFIXES.sub("", text)
 
 
 def words_of(text: str) -> list[str]:

@@ -93,6 +93,10 @@ async def test_filters_and_orders(store: kvstore.Client, monkeypatch: pytest.Mon
         ({"min_price": 4100, "max_price": 4400}, ""),  # between two variants
         ({"min_price": 4500, "max_price": 4500}, "H"),
         ({"min_price": 501, "max_price": 499}, ""),
+        ({"sold_out_last": True, "sort": Sort.PRICE_DESCENDING}, "HCÉS" if variants_read > 1 else "HSCÉ"),
+        ({"sold_out_last": True, "sort": Sort.NEWEST, "category": ids["Home"]}, "CS"),
+        ({"q": "wooden spade"}, ""),
+        ({"q": "wooden spade", "include_similar": True}, "S"),
         ({"in_stock": True}, "CÉH"),
         ({"in_stock": False}, "S"),
     ]

@@ -62,10 +62,60 @@ def test_what_people_type(language: str, name: str, finds: str, misses: str) -> 
 
     def is_found_as_typed(text: str) -> bool:
         found = index.find(text, index.all)
-        return bool(found.slots) and not found.is_approximate
+        return bool(found.slots) and not found.last
 
     assert [text for text in finds.split("|") if not is_found_as_typed(text)] == []
     assert [text for text in misses.split("|") if is_found_as_typed(text)] == []
+
+
+CATALOGUES = {
+    "en": "Bread Knife|Oak Shelf|Shelving Unit|Jewellery Box|Blue Mug|Green Rug|Teapot|Rain Boots|Book|Fur Hat|Sun Hat",
+    "de": "Kaffeetasse|Tasse|Brotmesser|Regenjacke Damen|Tasche|Esstisch|Tischdecke|Hering|Ohrring|Socken aus Wolle",
+    "zh": "记忆枕|枕头套|摄像头|保温杯|热水壶|袜子|跑步鞋|折叠伞",
+}
+
+
+@pytest.mark.parametrize(
+    ("language", "text", "expected"),  # all results in order, with "~" before those that are only similar
+    [
+        ("en", "knives", "~Bread Knife"),
+        ("en", "shelves", "Shelving Unit|~Oak Shelf"),
+        ("en", "jewelry", "~Jewellery Box"),
+        ("en", "pot", "~Teapot"),
+        ("en", "green knife", "~Bread Knife|~Green Rug"),
+        ("en", "bookshelf", "~Oak Shelf|~Book"),
+        ("en", "mug", "Blue Mug"),
+        ("en", "boot", "Rain Boots"),
+        ("en", "fur hat", "Fur Hat"),
+        ("en", "laptop", ""),
+        ("en", "blue mountain bike", ""),
+        ("en", "mug-0042", ""),
+        ("de", "tassen", "Tasse|Kaffeetasse"),
+        ("de", "messer", "Brotmesser"),
+        ("de", "jacke für damen", "Regenjacke Damen"),
+        ("de", "tisch", "Esstisch|Tischdecke"),
+        ("de", "ring", "Ohrring"),
+        ("de", "küchenmesser", "~Brotmesser"),
+        ("de", "kafeetase", "~Kaffeetasse"),
+        ("de", "wollsocken", "Socken aus Wolle"),
+        ("de", "fahrrad aus stahl", ""),
+        ("zh", "枕头", "枕头套|~记忆枕"),
+        ("zh", "杯子", "~保温杯"),
+        ("zh", "水杯", "~保温杯|~热水壶"),
+        ("zh", "运动鞋", "~跑步鞋"),
+        ("zh", "雨伞", "~折叠伞"),
+        ("zh", "桌子", ""),
+    ],
+)
+def test_exact_matches_are_followed_by_the_closest(language: str, text: str, expected: str) -> None:
+    index = index_of(*itertools.starmap(product, enumerate(CATALOGUES[language].split("|"))), language=language)
+    found = index.find(text, index.all, include_similar=True)
+    listed = index.in_order(found, Sort.RELEVANCE, None)
+    assert "|".join("~" * (place.relevance < 0) + entry.name for place, entry in listed) == expected
+    exact = found.slots - found.last  # the slots equal the ids
+    for sort in Sort:
+        assert {entry.id for _, entry in list(index.in_order(found, sort, None))[: len(exact)]} == set(exact)
+    assert not exact or index.find(text, index.all).slots == exact
 
 
 def test_a_lookup_finds_all_similar_terms_by_comparing_few(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,10 +6,12 @@ import pytest
 from pyroaring import BitMap
 
 import kvstore
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.inputs import VariantInput
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages import product_list
-from tests.services.orders.catalogue.test_product_search import fill
+from tests.services.orders.catalogue.test_product_search import add, fill
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_products import follow
 
@@ -21,6 +23,12 @@ async def test_search_count_order_and_prices(
     guest = await (await pages.guest()).open("/?q=hoodies")
     assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00"
     assert (await follow(guest, ".products a")).text("h1") == "Hoodie"
+
+    await add(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))
+    await guest.open("/?q=spade&sort=price")
+    assert guest.text("#count, #similar, .products .name") == "1 product Spade Similar results Handspade"
+    assert (await guest.open("/products")).text(".products .name").endswith("Hoodie Handspade Spade")
+    assert "Handspade" not in (await guest.open("/")).text("#newest")
 
     monkeypatch.setattr(product_list, "PRODUCTS_SHOWN", 1)
     await follow(await guest.open("/?sort=-price"), ".menu a", "Home")

@@ -57,7 +57,12 @@ async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
 
     await guest.open("/products/blue-mug")
     assert (guest.text("#related .name"), guest.text("#offer .badge")) == ("Red mug", "Available to order")
-    for words, found in (("bleu mug", "Blue mug"), ("red mgu", "Red mug"), ("xlue", "Blue mug"), ("bxxe", "")):
+    for words, found in (
+        ("bleu mug", "Blue mug Red mug"),
+        ("red mgu", "Red mug Blue mug"),
+        ("xlue", "Blue mug"),
+        ("bxxe", ""),
+    ):
         await guest.open(f"/?q={words}")
         assert (guest.text(".products .name"), bool(guest.text("#approximate"))) == (found, bool(found))
 
