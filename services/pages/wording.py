@@ -408,7 +408,7 @@ REFUSALS: Final = {
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
 }
 _FIELD_ERRORS: Final = {
-    "no_house_number": N_("Is the house number missing? Add it, or confirm that there is none."),
+    "no_house_number": N_("Is the house number missing? Add it, or confirm the address."),
     "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
     "invalid_percent": N_("Enter a number such as 19 or 5.5."),
     "invalid_countries": N_("Choose the countries from the list."),

@@ -22,6 +22,7 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.records.orders import Order, Withdrawal
 from services.orders.rules import cancellation_rules, fulfilment_rules
 from services.orders.rules.draft import Draft
+from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
 PENDING: Final = "withdrawal"  # an attention code. The owner's email lists it under the notice of the same name
@@ -158,7 +159,7 @@ def _cancel_and_return(draft: Draft, one: Withdrawal) -> None:
     if back:
         fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, back, "").number, "")
         if order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines):
-            draft.want_attention(fulfilment_rules.PICKUP_WITHDRAWN)
+            draft.want_attention(PICKUP_WITHDRAWN)
 
 
 def _decide(draft: Draft, one: Withdrawal, state: WithdrawalState) -> Withdrawal:

@@ -435,7 +435,8 @@ class SearchIndex:
     def _places_of(self, word: Wanted) -> Matches:
         """Yield the slots that have a word in each kind of place, with the weight of that place."""
         if self._analyser.forms_compounds and word.is_required:
-            yield from ((_ENDING, self._names.ending_with(text)) for text in word.spellings)
+            for text in word.spellings:  # a stem ranks lower, because that of `reise` also ends "Basmatireis"
+                yield _ENDING if len(text) >= len(word.text) else _IN_LABEL[0], self._names.ending_with(text)
         for terms, (whole, begun) in (
             (self._names, _IN_NAME),
             (self._labels, _IN_LABEL),

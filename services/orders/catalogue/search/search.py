@@ -140,7 +140,7 @@ class ProductSearch:
             found = found._replace(slots=found.slots & self._in_category(tree, query.category))
         similar_count = len(found.last)
         stock: Stock = {}
-        if query.sold_out_last and query.q is None:
+        if query.sold_out_last and query.q is None and query.in_stock is None:
             found = await self._sold_out_last(found, query, stock, may_be_stale)
         ordered = index.in_order(found, query.sort, after)
         examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)

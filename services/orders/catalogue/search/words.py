@@ -48,7 +48,7 @@ _RESPELLED: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe
 _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
 _GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
 _COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # "coffee cup" is one word in these
-_NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?![\u3400-\u9fff])")  # 枕头 means the same as 枕
+_NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?=[男女]|[^\u3400-\u9fff]|$)")  # 枕头 is 枕
 _TOKENS_CACHED: Final = 32_768  # about 10 MB: the usual words of a language, with the signs around them
 _TOKEN_CHARS_CACHED: Final = 24  # longer ones are whole Chinese sentences, which seldom come again
 _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
@@ -65,7 +65,7 @@ _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 class Wanted(NamedTuple):
     """One word of a search, or one character in a script without spaces. A product has it if it has one of the terms
-    `whole`, or a term with one of the `beginnings`. `spellings` are its folded `text` and its stem."""
+    `whole`, or a term with one of the `beginnings`. `spellings` are its folded `text`, its stem, and `oel` for "Öl"."""
 
     whole: frozenset[str]
     beginnings: frozenset[str]
@@ -118,6 +118,7 @@ class Analyser:
         parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
         is_alone = {run for word in words for run in _scripts(word) if len(run) == 1}
         stems = self._stems(text.lower().translate(_JOINED))
+        respelled = {code_of(word): code_of(word.translate(_RESPELLED)) for word in _LETTERS.findall(text.lower())}
         has_others = not self._stop_words.issuperset(parts)
         wanted = []
         for at, part in enumerate(parts):
@@ -132,7 +133,7 @@ class Analyser:
                 if part in is_alone or (single_characters and _IDEOGRAPH.match(part)):
                     beginnings.add(part)
             is_required = not (has_others and part in self._stop_words)
-            spellings = frozenset((part, self._stemmer.stemWord(part)))
+            spellings = frozenset((part, self._stemmer.stemWord(part), respelled.get(part, part)))
             wanted.append(Wanted(frozenset(whole), frozenset(beginnings), is_required, spellings, part))
         return list(dict.fromkeys(wanted))
 

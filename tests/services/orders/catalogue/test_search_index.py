@@ -246,3 +246,10 @@ def test_a_changed_index_is_like_a_new_one(monkeypatch: pytest.MonkeyPatch, sort
     cheap = index.prices.having(index.prices.between(None, 2))
     prices = [entry.price for _, entry in index.in_order(Found(cheap, {}), Sort.PRICE, None)]
     assert prices == sorted(one.variants[0].price for one in products.values() if one.variants[0].price <= 2)
+
+
+@pytest.mark.parametrize(("query", "first"), [("öl", "Rapsöl"), ("reise", "Reisetasche")])
+def test_short_and_stemmed_endings(query: str, first: str) -> None:
+    index = index_of(product(1, "Basmatireis"), product(2, "Rapsöl"), product(3, "Reisetasche"), language="de")
+    _, entry = next(index.in_order(index.find(query, index.all), Sort.RELEVANCE, None))
+    assert entry.name == first
