@@ -30,7 +30,7 @@ DEMO: Final = "demo"  # its name in the Procfile
 # For the order service and its worker, unless the environment has these variables.
 _WAYS_TO_PAY: Final = {
     "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
-    "BANK_TRANSFER_INSTRUCTIONS": "kvstore shop (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
+    "BANK_TRANSFER_INSTRUCTIONS": "Linden & Lark (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
 }
 
 

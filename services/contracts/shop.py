@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from itertools import groupby
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import aiohttp
 import msgspec
@@ -34,6 +34,7 @@ FRESH_S: Final = 10.0  # each process shows a new name or logo after about this 
 _RESPONSE_WITHIN_S: Final = 2.0  # then a page or an email does without the response
 _BODY_BYTES_MAX: Final = 64 * 1024
 
+T = TypeVar("T")
 log = structlog.get_logger("services")
 
 # The pattern also protects the stylesheet and the emails, into which a colour is written.
@@ -290,17 +291,22 @@ class KnownShop:
 
 async def ask_for_shop(orders_url: str) -> ShopBody | None:
     """Return the name and the logo from the order service, or None if it is unavailable or `orders_url` is empty."""
+    return await read_public(orders_url, "/v1/shop", ShopBody)
+
+
+async def read_public(orders_url: str, path: str, kind: type[T]) -> T | None:
+    """Return a small public resource of the order service, or None if it cannot be read promptly."""
     if not orders_url:
         return None
     try:
         async with (
             asyncio.timeout(_RESPONSE_WITHIN_S),
             aiohttp.ClientSession(connector=outgoing(), raise_for_status=True) as session,
-            session.get(f"{orders_url.rstrip('/')}/v1/shop", allow_redirects=False) as response,
+            session.get(f"{orders_url.rstrip('/')}{path}", allow_redirects=False) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
                 raise aiohttp.ClientPayloadError("the response has no length, or is too long")
-            return msgspec.json.decode(await response.read(), type=ShopBody)
+            return msgspec.json.decode(await response.read(), type=kind)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
-        log.debug("cannot read the shop's name now", error=str(error) or type(error).__name__)
+        log.debug("cannot read from the order service", path=path, error=str(error) or type(error).__name__)
         return None

@@ -14,7 +14,8 @@ from aiohttp import web
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.shop import FRESH_S, KnownShop
+from services.contracts.catalogue.product_lists import ProductList
+from services.contracts.shop import FRESH_S, read_public
 from services.pages import invoices, withdrawals
 from services.pages.extension import OpenExtension
 from services.pages.proxy_files import copying_to
@@ -179,13 +180,15 @@ def create_app(
             await extension.close()
 
     app.cleanup_ctx.append(running)
-    app.cleanup_ctx.append(beside(partial(_keep_fresh, backends.known_shop)))
+    app.cleanup_ctx.append(beside(partial(_keep_fresh, backends)))
     return app
 
 
-async def _keep_fresh(known: KnownShop) -> None:
-    """Read the shop's name and logo regularly, until the task is cancelled. So no page waits for them."""
+async def _keep_fresh(backends: Backends) -> None:
+    """Poll the shop's name, logo and top categories, so that no page waits for them. A failure keeps the old ones."""
     is_known = False
     while True:
-        is_known |= await known.refresh()
+        is_up = await backends.known_shop.refresh()
+        if is_up and (listing := await read_public(backends.orders.url, "/v1/products?limit=1", ProductList)):
+            backends.top_categories, is_known = listing.categories, True
         await asyncio.sleep(FRESH_S if is_known else _ASK_AGAIN_S)

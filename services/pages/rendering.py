@@ -17,6 +17,7 @@ from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 from aiohttp import web
 from jinja2 import Environment
@@ -211,6 +212,16 @@ def _colour_rules(colour: str) -> str:
     )
 
 
+@lru_cache(16)
+def _favicon(name: str, colour: str) -> str:
+    """Return the data URL of an icon that shows the shop's initial on its colour."""
+    return "data:image/svg+xml," + quote(
+        f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 32 32'><circle cx='16' cy='16' r='16' fill='{colour}'/>"
+        f"<text x='16' y='23' text-anchor='middle' style='font:bold 20px sans-serif' fill='{text_on(colour)}'>"
+        f"{next(filter(str.isalnum, name), '').upper()}</text></svg>"
+    )
+
+
 async def read_style(overlay: Overlay, known: KnownShop, request: web.Request) -> web.Response:
     """Respond with the stylesheet. After an upgrade or a change of the colour, a page may ask for another version,
     and must not keep this one."""
@@ -287,6 +298,7 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         _is_exposed,
         _=_translator(partial(overlay.translated, language)),
         default_colour=SHOP_COLOUR,
+        favicon=_favicon,
         eu_countries=" ".join(sorted(EU_COUNTRIES)),
         page_script=Markup(_PAGE_SCRIPT),  # noqa: S704  # our own file
         script=Markup(_SCRIPT),  # noqa: S704  # our own file

@@ -6,7 +6,6 @@ Customers trust these as the owner's own words, so only admins change them, and 
 from __future__ import annotations
 
 import asyncio
-import io
 import secrets
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, ClassVar, Final
@@ -14,7 +13,6 @@ from typing import Annotated, Any, ClassVar, Final
 from aiohttp import web
 from msgspec import Meta, field
 from msgspec.structs import asdict, astuple, replace
-from PIL import Image
 
 import kvstore
 from services.contracts import credit
@@ -43,7 +41,7 @@ from services.contracts.shop import (
     TextName,
     logo_hash,
 )
-from services.orders.catalogue.resizing import image_of_upload
+from services.orders.catalogue.logos import Background, logo_of, logo_on
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.unsellable import ShopSurvey
@@ -74,7 +72,7 @@ from services.orders.records.settings import (
     shop_in,
     texts_of,
 )
-from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
 from services.shared.api.etags import check_match, etag, tagged_response
 from services.shared.api.uploads import Media, Upload
 from services.shared.emails.mailers import Mailer, NotSent
@@ -91,7 +89,6 @@ from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_ranges, revision_of
 
 _PNG: Final = "image/png"  # some email clients show no WebP
-_LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
 _TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
 _FAILURE_CHARS_MAX: Final = 300
 
@@ -104,6 +101,12 @@ PageName = Annotated[
         examples=["terms"],
     ),
 ]
+
+
+class LogoQuery(Query, frozen=True):
+    """With `background`, a logo that would be hard to see on it is made lighter or darker."""
+
+    background: Background | None = None
 
 
 class ShopInput(RequestBody, frozen=True):
@@ -185,12 +188,13 @@ class ShopApi:
         return await self._change_shop(call, [], **given)
 
     @get("/v1/shop/logo", {200: Media(_PNG)}, reads_token=False, problems=("not_found",))
-    async def read_logo(self, call: Call) -> web.Response:
+    async def read_logo(self, call: Call, query: LogoQuery) -> web.Response:
         """Read the shop's logo"""
         record = await self._store.get(LOGO_KEY)
         if record is None:
             raise Problem("not_found", "The shop has no logo")
-        return web.Response(body=record.value, content_type=_PNG)
+        file = await asyncio.to_thread(logo_on, query.background, record.value) if query.background else record.value
+        return web.Response(body=file, content_type=_PNG, headers={"ETag": f'"{logo_hash(record.value)}"'})
 
     @put(
         "/v1/shop/logo",
@@ -202,11 +206,10 @@ class ShopApi:
     async def put_logo(self, call: Call, body: bytes) -> web.Response:
         """Set the shop's logo
 
-        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 480 × 120. Transparent parts
-        become white.
+        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 480 × 120. Transparency is kept.
         """
         async with self._resizing:
-            file = await asyncio.to_thread(_logo_of, body)
+            file = await asyncio.to_thread(logo_of, body)
         return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
 
     @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN)
@@ -413,14 +416,6 @@ def _taxes_all(tables: StoredTables) -> bool:
     """Return whether each country with shipping costs has a tax rate, or is listed for export."""
     taxed = {country for row in tables.tax_rates for country in row.countries}.union(tables.export_countries)
     return all(taxed.issuperset(row.countries) for row in tables.shipping_rates)
-
-
-def _logo_of(upload: bytes) -> bytes:
-    """Return the PNG file of a logo. Raises `Problem` `invalid_picture`."""
-    image, file = image_of_upload(upload), io.BytesIO()
-    image.thumbnail(_LOGO_PIXELS, Image.Resampling.LANCZOS)
-    image.save(file, "PNG")
-    return file.getvalue()
 
 
 def _test_email_body(stored: StoredTestEmail) -> TestMailBody:

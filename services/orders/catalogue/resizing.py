@@ -32,7 +32,7 @@ _SCANS_MAX: Final = 200
 # of the store (1.5 MiB).
 SIDES: Final[dict[Size, int]] = {"small": 400, "large": 1000}
 FILE_BYTES_MAX: Final[dict[Size, int]] = {"small": 80 * 1024, "large": 400 * 1024}
-_QUALITIES: Final = (85, 60, 30, 5)  # the first one is used whose file is small enough
+_QUALITIES: Final = (75, 60, 30, 5)  # the first one is used whose file is small enough
 _EFFORT: Final = 2  # of 0 to 6. More effort saves some bytes, but `seed` makes hundreds of images
 
 # How to turn an image upright, by the orientation in its EXIF data.
@@ -63,14 +63,14 @@ def resize_upload(upload: bytes) -> ResizedImage:
     return image_of(image_of_upload(upload))
 
 
-def image_of_upload(upload: bytes) -> Image.Image:
+def image_of_upload(upload: bytes, *, keeps_alpha: bool = False) -> Image.Image:
     """Return the pixels from which `resize_upload` makes its files. Raises `Problem` `invalid_picture`."""
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
             if image.width * image.height > PIXELS_MAX or max(image.size) > SIDE_PIXELS_MAX:
                 raise _too_many_pixels()
-            return _plain(image)
+            return _plain(image, keeps_alpha)
     except Problem:
         raise
     except Image.DecompressionBombError:
@@ -109,8 +109,8 @@ def _too_many_pixels() -> Problem:
     return Problem("invalid_picture", f"An image may have at most {limits}. Make it smaller")
 
 
-def _plain(image: Image.Image) -> Image.Image:
-    """Decode an image. Return its pixels in RGB, upright, and at most as large as the largest size."""
+def _plain(image: Image.Image, keeps_alpha: bool) -> Image.Image:
+    """Decode an image. Return its pixels in RGB or RGBA, upright, and at most as large as the largest size."""
     side = max(SIDES.values())
     image.draft(None, (side, side))  # a JPEG can be decoded at a fraction of its size
     image.load()
@@ -118,13 +118,19 @@ def _plain(image: Image.Image) -> Image.Image:
     if image.mode == "I;16":  # `convert` would make every value above 255 white
         image = image.point(lambda value: value / 257).convert("L")
         image.info.pop("transparency", None)  # it names a grey of 16 bits, which would now mean other pixels
-    if image.has_transparency_data:
+    alpha = None
+    if image.has_transparency_data and keeps_alpha:
+        image = _fitted(image if image.mode == "RGBA" else image.convert("RGBA"), side)
+        image, alpha = image.convert("RGB"), image.getchannel("A")
+    elif image.has_transparency_data:
         with_alpha = image if image.mode == "RGBA" else image.convert("RGBA")
         image = Image.new("RGB", image.size, "white")
         image.paste(with_alpha, mask=with_alpha)
     elif image.mode not in ("RGB", "CMYK", "L"):
         image = image.convert("RGB")
     image = _in_srgb(_fitted(image, side), profile)
+    if alpha is not None:
+        image.putalpha(alpha)
     image.info.clear()
     return image if turn is None else image.transpose(turn)
 

@@ -9,7 +9,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.catalogue.descriptions import clean_html, with_line_breaks
-from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName, logo_hash
+from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName
 from services.pages.rendering import IMAGE_CACHING, View
 from services.pages.routing import Moved, Page
 from services.pages.visitor.backend import Refusal
@@ -41,10 +41,10 @@ async def show_page(visit: Visit) -> View:
     return await _show(name, visit)
 
 
-async def read_logo(visit: Visit) -> web.Response:
+async def read_logo(background: str, visit: Visit) -> web.Response:
     """Pass the logo on from the order service. Old emails have the hash of an old logo, and get the present one."""
-    reply = await visit.orders.send("GET", "/v1/shop/logo")
-    is_named = visit.parameter("v") == logo_hash(reply.body)
+    reply = await visit.orders.send("GET", "/v1/shop/logo", parameters={"background": background})
+    is_named = reply.headers.get("ETag") == f'"{visit.parameter("v")}"'
     headers = {"Cache-Control": IMAGE_CACHING if is_named else "no-cache"}
     return web.Response(body=reply.body, content_type="image/png", headers=headers)
 
@@ -52,5 +52,6 @@ async def read_logo(visit: Visit) -> web.Response:
 PAGES: Final = [
     *(Page(f"/{name}", partial(_show, name), shared=()) for name in TextName),
     Page(f"/pages/{{name:{PAGE_NAME}}}", show_page, shared=()),
-    Page("/logo", read_logo, shared=("v",), is_file=True),
+    Page("/logo", partial(read_logo, "light"), shared=("v",), is_file=True),
+    Page("/logo/dark", partial(read_logo, "dark"), shared=("v",), is_file=True),
 ]

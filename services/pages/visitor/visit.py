@@ -19,6 +19,7 @@ from prometheus_client import CollectorRegistry, Counter
 from yarl import URL
 
 from services.contracts.addresses import lacks_house_number
+from services.contracts.catalogue.product_lists import CategoryCount
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
 from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
@@ -103,6 +104,7 @@ class Backends:
         self.stock: LRUCache[str, tuple[int | None, float]] = LRUCache(_STOCK_SKUS_MAX)
         """By SKU: the available units in the latest priced cart, and its monotonic time."""
         self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
+        self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
         self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_BYTES)
@@ -138,6 +140,7 @@ class Visit:
         self.unavailable: set[ServiceName] = set()
         """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
+        self.top_categories = backends.top_categories
         self.stock = backends.stock
         self._renewals = backends.renewals
         self._settings = backends.settings

@@ -22,7 +22,7 @@ from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
-_OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the demo, during a sale
+_OF_README = ("shop", "order", "staff-order")  # and the demo, during a sale
 
 
 def take(page: Page, path: Path, *, is_whole: bool = False, height: int | None = None) -> None:
@@ -44,10 +44,10 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
             expect(page.locator(".stream-open")).to_be_visible()
         return page
 
-    for name, scheme in _OF_README.items():
-        with window(name, color_scheme=scheme).context as context:
+    for name in _OF_README:
+        with window(name).context as context:
             take(context.pages[0], PICTURES / f"{name}.webp")
-    with window("demo", color_scheme="dark").context as context:
+    with window("demo").context as context:
         (page,) = context.pages
         console = shop.window(viewport={**WIDE, "height": 900})
         console.goto(shop.console_url)

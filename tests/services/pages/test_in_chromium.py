@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import csv
+import io
 import re
 from collections.abc import Iterator
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from PIL import Image
 from playwright.sync_api import Page, Response, expect
 
 from tests.services.pages import journeys
@@ -38,6 +40,15 @@ MARK_CONTROLS = """(part) => {
   });
   const count = (type) => document.querySelectorAll(`[type=${type}]`).length;  // each part of a date is a stop
   return controls.length + 3 * count("date") + 6 * count("datetime-local");
+}"""
+OVERLAPPING_OR_CROPPED = """() => {
+  const all = (selector) => [...document.querySelectorAll(selector)], box = (node) => node.getBoundingClientRect();
+  const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+  const parts = all(".logo, .top nav a, .browse > *, img.image, h1");
+  return [
+    ...parts.filter((a) => box(a).right > innerWidth || parts.some((b) => a !== b && overlap(box(a), box(b)))),
+    ...all(".logo, img.image").filter((image) => getComputedStyle(image).objectFit !== "contain"),
+  ].map((node) => node.outerHTML);
 }"""
 
 
@@ -368,6 +379,34 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
             faults.append(f"{name} has {weight} bytes in {[answer.url for answer in responses]}")
         faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
+
+
+def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: Running) -> None:
+    logo, portrait = io.BytesIO(), io.BytesIO()
+    Image.new("RGB", (480, 60)).save(logo, "PNG")
+    Image.new("RGB", (200, 400)).save(portrait, "PNG")
+    page = shop.window(java_script_enabled=False)
+    page.route("**/pictures/**", lambda route: route.fulfill(body=portrait.getvalue()))
+    journeys.sign_in(owner := Person(page), shop)
+    journeys.find(owner, "demo-cup", 1)
+    page.goto("/staff/setup")
+    page.set_input_files("[name=logo]", {"name": "logo.png", "mimeType": "image/png", "buffer": logo.getvalue()})
+    with page.expect_navigation():
+        page.locator("form:has([name=logo]) button").click()
+    try:
+        for address in ("/", "/products/demo-cup", "/cart"):
+            page.goto(address)
+            expect(page.locator(".logo")).to_be_visible()
+            for width in (360, 390, 1280):
+                page.set_viewport_size({"width": width, "height": 740})
+                assert page.evaluate(OVERLAPPING_OR_CROPPED) == [], (address, width)
+        block_until(lambda: page.reload() is not None and page.locator("#category-menu").count() == 1)
+        page.get_by_role("button", name="Categories").click()
+        page.locator("#category-menu a").first.click()
+        expect(page).to_have_url(re.compile("category="))
+    finally:
+        page.goto("/staff/setup")
+        owner.press("Remove the logo")
 
 
 def faults_of(page: Page, frames: set[str]) -> Iterator[str]:

@@ -191,13 +191,19 @@ class ProductSearch:
         if self._revision >= 0:
             await self._reach(revision_of(changed))
         index, tiles = self._index, []
+
+        def newest_pictures(slots: BitMap) -> list[str]:
+            newest = islice(index.in_order(Found(slots, {}), Sort.NEWEST, None), _COVERS_TRIED)
+            return [entry.picture for _, entry in newest if entry.picture]
+
+        entries = index.for_sale(product_ids)
+        shown = {entry.picture for entry in entries}.union(newest_pictures(index.active))
         for one in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
             if one in tree.by_id:
-                slots = index.active & self._in_category(tree, one)
-                newest = islice(index.in_order(Found(slots, {}), Sort.NEWEST, None), _COVERS_TRIED)
-                cover = next((entry.picture for _, entry in newest if entry.picture), "")
+                pictures = newest_pictures(index.active & self._in_category(tree, one))
+                # Prefer an image that the home page does not show yet, and the oldest: it is rarely a new arrival.
+                shown.add(cover := min(reversed(pictures), key=shown.__contains__, default=""))
                 tiles.append(CategoryTile(one, tree.by_id[one].name, cover))
-        entries = index.for_sale(product_ids)
         stock: Stock = {}
         await self._read_stock(entries, stock, may_be_stale)
         return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles

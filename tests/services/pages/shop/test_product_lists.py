@@ -21,7 +21,7 @@ async def test_search_count_order_and_prices(
 ) -> None:
     ids = await fill(store)
     guest = await (await pages.guest()).open("/?q=hoodies")
-    assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00"
+    assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00 −20%"
     assert (await follow(guest, ".products a")).text("h1") == "Hoodie"
 
     await add(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))

@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 from services.contracts.shop import ShopBody
+from services.orders.catalogue.logos import logo_of, logo_on
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.compression import gzipped, segment
 from services.shared.auth.tokens import Role
@@ -46,6 +47,7 @@ async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
     await admin.submit("save", {"product": "pot"})
     await guest.open("/")
     assert [guest.text(part) for part in ("h1", "#featured .name")] == ["<b>Mugs</b>", "Blue mug A pot"]
+    assert "Blue mug" not in guest.text("#newest")
     assert "Mugs" in guest.text("#categories li")
     async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.hero img')[0]['src']}") as banner:
         assert (banner.content_type, "immutable" in banner.headers["Cache-Control"]) == ("image/webp", True)
@@ -80,6 +82,25 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
     values = ShopBody("Lamps", "abc", "#ffee00").in_emails("https://lamps.example")
     html = Templates().write("1", "test", "ada@example.com", "en", values).html
     assert ("solid #ffee00" in html, 'alt="Lamps"' in html, ">Lamps</p>" in html) == (True, True, False)
+
+
+@pytest.mark.parametrize(
+    ("ink", "ground", "on_light", "on_dark"),
+    [
+        ("#000", "#0000", "000000ff", "ffffffff"),
+        ("#fff", "#0000", "000000ff", "ffffffff"),
+        ("#e60", "#0000", "ee6600ff", "ee6600ff"),
+        ("#004", "#fff", "000044ff", "bbbbffff"),  # as 3.0.0 stored a transparent logo
+    ],
+)
+def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: str, on_dark: str) -> None:
+    image, file = Image.new("RGBA", (9, 9), ground), io.BytesIO()
+    image.paste(ink, (3, 3, 6, 6))
+    image.save(file, "PNG")
+    logo = logo_of(file.getvalue())
+    light, dark = (Image.open(io.BytesIO(logo_on(background, logo))) for background in ("light", "dark"))
+    assert [shown.crop((4, 4, 5, 5)).tobytes().hex() for shown in (light, dark)] == [on_light, on_dark]
+    assert dark.getchannel("A").getbbox() == (3, 3, 6, 6)
 
 
 def test_text_is_readable_with_any_colour() -> None:

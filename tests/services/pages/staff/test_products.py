@@ -54,7 +54,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     await staff.submit("save", {"then": f"earlier:{second}", f"alt-{second}": "From above", "former_price": "2000"})
     assert staff.fields("save")["tags"] == "blue, glass"
     await guest.open("/products/a-vase")
-    assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Regular price ¥2,000 Only 5 left Tall"
+    assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Regular price ¥2,000 −25% Only 5 left Tall"
     assert guest.page.select("img")[0]["alt"] == "From above"
     await follow(guest, "#gallery li:last-child a")
     async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as image:
