@@ -13,7 +13,7 @@ from services.orders.catalogue.resizing import image_of_upload
 Background = Literal["light", "dark"]
 
 _PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file is at most 231 KB
-_FAINT: Final = {"light": slice(215, 256), "dark": slice(0, 70)}  # grey levels that are hard to see on each
+_FAINT: Final = {"light": slice(215, 256), "dark": slice(0, 90)}  # grey levels that are hard to see on each
 _WHITE_MIN: Final = 240  # allows for JPEG noise
 
 
@@ -29,14 +29,17 @@ def logo_on(background: Background, file: bytes) -> bytes:
     """Return the logo unchanged or, if it would be hard to see, with its lightness inverted and its hues preserved."""
     image = Image.open(io.BytesIO(file), formats=["PNG"]).convert("RGBA")
     *bands, alpha = image.split()
-    low, high = reduce(ImageChops.darker, bands), reduce(ImageChops.lighter, bands)
-    inverted = [ImageChops.add(ImageChops.subtract(band, low), ImageChops.invert(high)) for band in bands]
-    if min(alpha.tobytes()) < 255:  # only the outline touches the background
-        outline = alpha.point(lambda value: 255 * (value > 127)).filter(ImageFilter.FIND_EDGES)
-        greys = image.convert("L").histogram(outline)
-        should_invert = sum(greys[_FAINT[background]]) > sum(greys) / 4
+    low, grey = reduce(ImageChops.darker, bands), image.convert("L")
+    lighter, darker = grey.point(lambda value: 255 - 2 * value), grey.point(lambda value: 2 * value - 255)
+    inverted = [ImageChops.subtract(ImageChops.add(band, lighter), darker) for band in bands]
+    opaque = alpha.point(lambda value: 255 * (value > 127))
+    if 0 in opaque.tobytes():  # only the outline touches the background
+        outline, body = grey.histogram(opaque.filter(ImageFilter.FIND_EDGES)), grey.histogram(opaque)
+        faint_outline, faint_body = (sum(part[_FAINT[background]]) / (sum(part) or 1) for part in (outline, body))
+        is_on_plate = faint_outline > 0.98 and faint_outline - faint_body > 0.03  # it brings its own background
+        should_invert = faint_outline > 0.25 and not is_on_plate
     else:  # a mostly white border counts as transparent, because 3.0.0 flattened logos onto white
-        border = low.histogram(alpha.filter(ImageFilter.FIND_EDGES))
+        border = low.histogram(opaque.filter(ImageFilter.FIND_EDGES))
         should_invert = background == "dark" and sum(border[_WHITE_MIN:]) > sum(border) / 2
         alpha = low.point(lambda value: 4 * (_WHITE_MIN - value))
     return _png(Image.merge("RGBA", [*inverted, alpha])) if should_invert else file

@@ -7,7 +7,7 @@ import io
 import itertools
 
 import pytest
-from PIL import Image
+from PIL import Image, ImageDraw
 
 from services.contracts.shop import ShopBody
 from services.orders.catalogue.logos import logo_of, logo_on
@@ -90,7 +90,7 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
         ("#000", "#0000", "000000ff", "ffffffff"),
         ("#fff", "#0000", "000000ff", "ffffffff"),
         ("#e60", "#0000", "ee6600ff", "ee6600ff"),
-        ("#004", "#fff", "000044ff", "bbbbffff"),  # as 3.0.0 stored a transparent logo
+        ("#004", "#fff", "000044ff", "efefffff"),  # as 3.0.0 stored a transparent logo
     ],
 )
 def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: str, on_dark: str) -> None:
@@ -141,3 +141,20 @@ async def test_the_summary_of_errors_has_the_focus_and_links_to_each_wrong_field
     links = [link["href"] for link in guest.page.select("#refusal[autofocus] a")]
     assert links == [f"#{field['id']}" for field in guest.page.select("[aria-invalid]")] == ["#order-city"]
     assert guest.page.select("header [role=search] [name=q]")
+
+
+@pytest.mark.parametrize(
+    ("ink", "plate", "inverted_on"),
+    [("blue", None, "dark"), ("#484848", None, "dark"), ("yellow", None, "light"), ("black", "yellow", None)],
+)
+def test_a_logo_changes_only_where_it_is_hard_to_see(ink: str, plate: str | None, inverted_on: str | None) -> None:
+    image, file = Image.new("RGBA", (120, 40)), io.BytesIO()
+    if plate:
+        ImageDraw.Draw(image).rounded_rectangle((0, 0, 119, 39), 8, plate)
+    ImageDraw.Draw(image).rectangle((30, 15, 90, 25), ink)
+    image.save(file, "PNG")
+    for background, colour in (("light", "#ffffff"), ("dark", "#1c1f1d")):
+        shown = logo_on(background, file.getvalue())
+        assert (shown != file.getvalue()) == (background == inverted_on)
+        pixel = Image.open(io.BytesIO(shown)).getpixel((60, 20))
+        assert plate or contrast(f"#{bytes(pixel[:3]).hex()}", colour) > 4.5
