@@ -162,15 +162,20 @@ class ProductSearch:
         return ProductList(shown, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
 
     async def _sold_out_last(self, found: Found, query: ProductsQuery, stock: Stock, may_be_stale: bool) -> Found:
-        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants of a list to its end. The first page
-        reads only as far as it needs to be full."""
-        index = self._index
-        for size in (*(() if query.starting_after else (query.limit * 5 // 4, query.limit * 3)), None):
-            head, _ = _affordable(islice(index.in_order(index.with_last(found.slots, ()), query.sort, None), size))
-            await self._read_stock([entry for _, entry in head], stock, may_be_stale)
-            if len(head) != size or sum(units != 0 for units in stock.values()) > query.limit:
+        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants of a list to its end. Only a page
+        that may reach the end reads the stock of all these variants."""
+        index, after = self._index, _place_of(query.starting_after)
+
+        def listed(start: Place | None, size: int | None) -> list[Entry]:
+            ordered = index.in_order(index.with_last(found.slots, ()), query.sort, start)
+            return [entry for _, entry in _affordable(islice(ordered, size))[0]]
+
+        for start, size in ((after, query.limit * 5 // 4), (after, query.limit * 3), (None, None)):
+            await self._read_stock(listed(start, size), stock, may_be_stale)
+            if len(stock) == len(found.slots) or sum(units != 0 for units in stock.values()) > query.limit:
                 break
-        return index.with_last(found.slots, (product_id for product_id, units in stock.items() if units == 0))
+        movable = stock if after is None else (entry.id for entry in listed(None, None))
+        return index.with_last(found.slots, (product_id for product_id in movable if stock.get(product_id) == 0))
 
     async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
         """Add the products that `stock` does not contain yet."""
