@@ -11,6 +11,7 @@ import base64
 import hashlib
 import mimetypes
 import os
+import re
 import secrets
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, lru_cache, partial
@@ -45,7 +46,10 @@ from services.shared.untrusted_files import open_inside
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"
-_STYLE: Final = (_STATIC / "style.css").read_bytes()
+# Removes comments and the spaces around punctuation, except in strings.
+_STYLE: Final = re.sub(
+    rb'(?s)("[^"]*")|/\*.*?\*/|\s+(?=[{}])|(?<=[{};:,])\s+', rb"\1", (_STATIC / "style.css").read_bytes()
+)
 _SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # `--soft`, light and dark: links have the least contrast on it
 
 
