@@ -25,7 +25,6 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager, aclosing, suppress
 from functools import partial
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
@@ -33,6 +32,8 @@ from msgspec.structs import replace
 from kvstore.client.checks.arguments import (
     Level,
     bounds,
+    check_callback,
+    check_callback_result,
     check_int,
     checked_keys,
     checked_timeout,
@@ -831,6 +832,7 @@ class Client:
         Raises `FileExistsError` if the file exists and `overwrite` is not set, another `OSError` if the disk fails, and
         `KvError` if the store cannot be read.
         """
+        check_callback("progress", progress)
         try:
             from kvstore.backup.take import back_up_to, noted
         except ModuleNotFoundError as missing:
@@ -962,8 +964,7 @@ class Client:
                     async with txn:
                         with in_function(self, txn):
                             result = body(txn)
-                            if not isawaitable(result):
-                                raise TypeError("run_transaction of an asyncio client: write `async def`, not `def`")
+                            check_callback_result("body", result, awaited=True)
                             return await result
                 except Refused as error:
                     if not txn.conflicted:

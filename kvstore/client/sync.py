@@ -15,7 +15,6 @@ A client that is dropped is closed. Its collections, queues, watches, locks and 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import functools
 import inspect
 import os
@@ -24,10 +23,11 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from kvstore.client.checks.arguments import Level
+from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
 from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
 from kvstore.client.collections.collection import (
@@ -132,11 +132,9 @@ class _Thread:
 
         try:
             return _result_of(self.submit(awaited))
-        except concurrent.futures.CancelledError:
-            raise Unavailable("this client was closed", code="closed") from None
         except BaseException:
             # Either the work has failed, and then it is done. Or Ctrl-C or another signal has interrupted the waiting,
-            # and then the work must be cancelled. The loop may have the call already although there is no future here
+            # and then the work must be cancelled. The loop may have the call already although `submit` has not returned
             # yet.
             given_up = True
             if self.here and not (task is not None and task.done()):
@@ -145,27 +143,24 @@ class _Thread:
                         self._loop.call_soon_threadsafe(cancel)
             raise
 
-    def submit(self, work: Callable[[], Awaitable[T]]) -> concurrent.futures.Future[T]:
-        """Run `work` on the loop, and return a future for its result."""
+    def submit(self, work: Callable[[], Awaitable[T]]) -> SimpleQueue[asyncio.Task[T]]:
+        """Start `work` on the loop, and return a queue that receives its task when it has finished."""
         if self._pid != os.getpid():
             raise Unavailable("this was begun before a fork, and only the parent process can use it", code="closed")
 
-        result: concurrent.futures.Future[T] = concurrent.futures.Future()
+        finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
 
         def ended(task: asyncio.Task[T]) -> None:
-            if task.cancelled():
-                result.set_exception(concurrent.futures.CancelledError())
-            elif (error := task.exception()) is not None:
-                result.set_exception(error)
-            else:
-                result.set_result(task.result())
+            if not task.cancelled():
+                task.exception()  # keeps asyncio from logging it if the caller has stopped waiting
+            finished.put(task)
 
         with self._submitting:
             if self._ending:
                 raise Unavailable("this client is closed", code="closed")
             # The loop's thread makes the coroutine. If the caller made it, a signal could come before the loop has it.
             self._loop.call_soon_threadsafe(lambda: self._begin(work).add_done_callback(ended))
-        return result
+        return finished
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` on the loop, without waiting. Call it from the loop's thread; it takes no lock."""
@@ -202,16 +197,20 @@ class _Thread:
             self._thread.leave()
 
 
-def _result_of(future: concurrent.futures.Future[T]) -> T:
-    """Wait for the result, and let signals be handled meanwhile.
+def _result_of(finished: SimpleQueue[asyncio.Task[T]]) -> T:
+    """Wait for the task and return its result. Raises `Unavailable` if closing the client cancelled it.
 
-    Python runs a signal's handler when the main thread wakes up. If Ctrl-C comes right before the thread begins to
-    wait, or if another thread takes the signal, nothing wakes it. So it wakes up by itself every `WAKE_S`."""
-    done = threading.Event()
-    future.add_done_callback(lambda _: done.set())
-    while not done.wait(WAKE_S):
-        pass
-    return future.result()
+    Unlike `Event` and `Future`, `SimpleQueue` is implemented in C, so Ctrl-C cannot leave a lock in the wrong state.
+    The wait ends every `WAKE_S`, because a signal that arrives just before it, or in another thread, does not end it.
+    """
+    while True:
+        try:
+            task = finished.get(timeout=WAKE_S)
+        except Empty:
+            continue
+        if task.cancelled():
+            raise Unavailable("this client was closed", code="closed")
+        return task.result()
 
 
 async def _started(make_client: Callable[[], Client]) -> Client:
@@ -512,9 +511,7 @@ class SyncClient:
                 try:
                     with txn, in_function(thread.client, attempt):
                         result = body(txn)
-                        if inspect.iscoroutine(result):
-                            result.close()  # it has not begun
-                            raise TypeError("run_transaction of a blocking client: write `def`, not `async def`")
+                        check_callback_result("body", result)
                         return result
                 except Refused as error:
                     if not txn.conflicted:
@@ -792,15 +789,12 @@ class SyncTypedQueue(Generic[T]):
         client it returns. In each case, running jobs first get `stop_s` seconds to finish, unless a second signal
         interrupts them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
         """
-        if not callable(handler) or inspect.iscoroutinefunction(handler):
-            raise TypeError("the handler of a blocking client must be a function: write `def`, not `async def`")
+        check_callback("handler", handler)
         thread, queue = self._here()
         threads, own = HandlerThreads(at_once), set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
-            if inspect.iscoroutine(result := handler(SyncTransaction(thread, txn), job)):
-                result.close()  # it has not begun
-                raise TypeError("the handler of a blocking client: write `def`, not `async def`")
+            check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
 
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
             return threads.call(lambda: handle(txn, job))

@@ -6,8 +6,8 @@ An argument of a wrong type raises a `TypeError` that names it. A number out of 
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable
-from inspect import iscoroutinefunction
 from typing import Any, Literal
 
 from kvstore.protocol.keys import Key, KeyPart, Value, key_bytes, value_bytes
@@ -59,12 +59,26 @@ def deleted_prefix(prefix: Key) -> bytes:
     return prefix
 
 
-def check_callback(name: str, callback: object) -> None:
-    """Refuse a callback that would never run."""
-    if callback is not None and not callable(callback):
-        raise TypeError(f"{name} must be a function, not {type(callback).__name__}: leave out the brackets")
-    if iscoroutinefunction(callback):
-        raise TypeError(f"nobody awaits {name}: write `def`, not `async def`, and start a task in it")
+def check_callback(name: str, callback: object, *, awaited: bool = False) -> None:
+    """Raise `TypeError` if calling `callback`, and awaiting the result if `awaited` is set, would not run its body."""
+    if not callable(callback):
+        raise TypeError(f"{name} must be a function, not {type(callback).__name__}: pass it without calling it")
+    for function in (callback, type(callback).__call__):
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{name} is a generator function, so it would never run: remove `yield`")
+        if inspect.iscoroutinefunction(function) and not awaited:
+            raise TypeError(f"{name} is never awaited: write `def`, not `async def`")
+
+
+def check_callback_result(name: str, result: object, *, awaited: bool = False) -> None:
+    """Like `check_callback`, but after the call, which also detects a function behind a lambda or a decorator."""
+    if inspect.isasyncgen(result) or (inspect.isgenerator(result) and result.__name__ != "<genexpr>"):
+        raise TypeError(f"{name} returned a generator, which would never run: remove `yield`")
+    if awaited and not inspect.isawaitable(result):
+        raise TypeError(f"{name} must be awaitable with an asyncio client: write `async def`, not `def`")
+    if not awaited and inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(f"{name} is never awaited: write `def`, not `async def`")
 
 
 def checked_timeout(timeout: float) -> float:

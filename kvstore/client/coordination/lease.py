@@ -57,7 +57,8 @@ class Lease(AsyncBlock):
 
     def __init__(self, calls: LeaseCalls, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
-        check_callback("on_lost", on_lost)
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
         self._calls = calls
         self._ttl_s = ttl_s
         self._on_lost = on_lost

@@ -114,7 +114,8 @@ class Lock(AsyncBlock):
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
         self._ttl_s = ttl_s
         self._wait_s = checked_wait(wait_s)
-        check_callback("on_lost", on_lost)
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
         self._on_lost = on_lost
         self._lease: Lease | None = None
         self.key = b""

@@ -1,88 +1,55 @@
-"""Tells the failure of a job, which may be any `BaseException`, from a request to stop its worker."""
+"""Keeps a failing handler from stopping its worker.
+
+`KeyboardInterrupt` stops the worker, and anything else that a handler raises, including `SystemExit`, is a failed
+attempt. This also applies to `sys.exit()` in a signal handler that happens to interrupt an asyncio job.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import dis
-import inspect
-import signal
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from itertools import pairwise
-from typing import Any
+from typing import Any, TypeVar
 
-_in_job = ContextVar("in_job", default=False)
+T = TypeVar("T")
 
-
-def is_failure(error: BaseException) -> bool:
-    """Return True unless the caught `error` comes from outside: a cancellation, a signal, or the garbage collector."""
-    if isinstance(error, asyncio.CancelledError):
-        # If nobody has cancelled this task, the job has awaited something that was cancelled.
-        task = asyncio.current_task()
-        return task is None or not task.cancelling()
-    if isinstance(error, GeneratorExit):  # closing a coroutine raises it anew in each frame
-        return error.__traceback__ is not None and error.__traceback__.tb_next is not None
-    return not _is_from_signal(error)
+_in_handler = ContextVar("in_handler", default=False)
 
 
-def _is_from_signal(error: BaseException) -> bool:
-    """Return True if a signal handler raised `error` to end the program. It does so in whichever code is running."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_from_signal, error.exceptions))
-    if not isinstance(error, (SystemExit, KeyboardInterrupt)) or error.__traceback__ is None:
-        return False
-    frames = [entry.frame for entry in inspect.getinnerframes(error.__traceback__, context=0)]
-    for caller, frame in pairwise(frames):  # a signal handler gets the interrupted frame as an argument
-        _, varargs, _, values = inspect.getargvalues(frame)
-        rest = values.get(varargs or "")  # the function may have assigned something else to that name
-        if any(value is caller for value in (*values.values(), *(rest if type(rest) is tuple else ()))):
-            return True
-    # Python's default handler has no frame, but its KeyboardInterrupt is the only one without a `raise` statement.
-    last = error.__traceback__
-    while last.tb_next is not None:
-        last = last.tb_next
-    is_raised = last.tb_frame.f_code.co_code[last.tb_lasti :].startswith(bytes([dis.opmap["RAISE_VARARGS"]]))
-    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    return isinstance(error, KeyboardInterrupt) and is_default and not is_raised
+async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
+    """Run `handler` in its own task and return its result. Every failure is raised as an `Exception`.
 
-
-async def in_own_task(call: Callable[[], Awaitable[object]]) -> None:
-    """Run `call`, and raise what it raises. If it cancels its own task, `is_failure` can tell that from a stop."""
-
-    async def exit_of_call() -> BaseException | None:
-        try:
-            await call()
-        except (SystemExit, KeyboardInterrupt, GeneratorExit) as error:  # a task must not end with one of these
-            if not is_failure(error):
-                raise
-            return error
-        return None
-
-    if (error := await asyncio.create_task(exit_of_call())) is not None:
-        raise error
-
-
-def contain_exits() -> None:
-    """Turn `SystemExit` and `KeyboardInterrupt` into `RuntimeError` in all tasks that the current task starts, because
-    asyncio would stop the event loop for them. This does nothing if the program has a task factory of its own."""
-    _in_job.set(True)
-    loop = asyncio.get_running_loop()
+    Because asyncio stops the event loop when any task raises `SystemExit`, the handler's subtasks are covered too,
+    unless the program has installed its own task factory.
+    """
+    loop, caller = asyncio.get_running_loop(), asyncio.current_task()
+    assert caller is not None
     if loop.get_task_factory() is None:
         loop.set_task_factory(_create_task)
-
-
-def _create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    if not (_in_job.get() and asyncio.iscoroutine(work)):
-        return asyncio.Task(work, loop=loop, **options)
-    task = asyncio.Task(_contained(work), loop=loop, **options)
-    task.add_done_callback(lambda _: work.close())  # the task may be cancelled before it starts
-    return task
-
-
-async def _contained(work: Coroutine[Any, Any, object]) -> object:
     try:
-        return await work
-    except (SystemExit, KeyboardInterrupt, GeneratorExit) as error:
-        if not is_failure(error):
+        return await asyncio.create_task(_convert_exits(handler))
+    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):  # these exits cannot be the handler's
+        raise
+    except BaseException as error:
+        if caller.cancelling() or (isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt)):
             raise
-        raise RuntimeError(f"a task of the handler raised {error!r}") from error
+        raise RuntimeError(f"the handler raised {error!r}") from error
+
+
+async def _convert_exits(call: Callable[[], Awaitable[T]]) -> T:
+    _in_handler.set(True)
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    try:
+        return await call()
+    except (SystemExit, GeneratorExit) as error:
+        if asyncio.current_task(loop) is not task:  # the garbage collector is closing this coroutine
+            raise
+        raise RuntimeError(f"the handler raised {error!r}") from error
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    if not (_in_handler.get() and asyncio.iscoroutine(coroutine)):
+        return asyncio.Task(coroutine, loop=loop, **options)
+    task = asyncio.Task(_convert_exits(lambda: coroutine), loop=loop, **options)
+    task.add_done_callback(lambda _: coroutine.close())  # the task may be cancelled before it starts
+    return task

@@ -7,7 +7,6 @@ random id. So no job replaces another one, and each has its own dead letter.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import math
 import re
@@ -19,6 +18,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from kvstore.client.checks.arguments import check_callback, check_callback_result
 from kvstore.client.collections.values import Values
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
@@ -232,8 +232,7 @@ class TypedQueue(Generic[T]):
         Up to 16 workers share the jobs, in any number of processes. Additional workers stand by. Failures are logged to
         `kvstore.queue`.
         """
-        if not callable(handler):
-            raise TypeError(f"handler must be a function of a transaction and a job, not {type(handler).__name__}")
+        check_callback("handler", handler, awaited=True)
 
         async def handle(run: JobRun) -> None:
             async def body(txn: Transaction) -> None:
@@ -242,8 +241,7 @@ class TypedQueue(Generic[T]):
                 except RecordMismatch as mismatch:
                     raise Park(mismatch.code, mismatch.message) from mismatch
                 result = handler(txn, TypedJob(run.job.subject, value, run.job.attempt))
-                if not inspect.isawaitable(result):
-                    raise TypeError("the handler of an asyncio client: write `async def`, not `def`")
+                check_callback_result("handler", result, awaited=True)
                 await result
 
             await run._end_in_transaction(self._store, body)

@@ -37,7 +37,7 @@ from kvstore.client.queue.attempts import (
     affects_all_workers,
 )
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
-from kvstore.client.queue.failures import contain_exits, in_own_task, is_failure
+from kvstore.client.queue.failures import run_isolated
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
 from kvstore.client.queue.sigterm import cancelled_by_sigterm
@@ -252,7 +252,6 @@ class Worker:
         if lease.lost:  # this process stood still, and another worker may have the job by now
             return False
         job = run.job
-        contain_exits()
         try:
             await self.attempt(run)
         except JobLost:
@@ -263,9 +262,7 @@ class Worker:
             if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fare no better
                 self._note_interruption()
             return False
-        except BaseException as error:  # one job must not stop all others
-            if not is_failure(error):
-                raise
+        except Exception as error:  # one job must not stop all others
             self.log(logging.ERROR, "job interrupted", error, kind=job.kind, subject=job.subject, code=self.INTERNAL)
             return False
         self._interrupted_since_ms = None
@@ -293,7 +290,7 @@ class Worker:
                 raise Park(self.UNKNOWN_KIND, f"this worker has no handler for {job.kind}")
             if run._mark is not None:
                 await run._write_mark(run._mark)
-            await in_own_task(partial(handler, run))
+            await run_isolated(partial(handler, run))
             if not run.is_ended:
                 raise RuntimeError(f"the handler of {job.kind} returned without ending its job")
         except Again as again:
@@ -316,9 +313,7 @@ class Worker:
             return await self._again(run, self.STORE_REFUSED, detail=str(refused)), self.STORE_REFUSED
         except (JobLost, KvError):
             raise
-        except BaseException as error:
-            if not is_failure(error):
-                raise
+        except Exception as error:
             self._log_job(logging.ERROR, "job failed", job, error)
             return await self._again(run, self.INTERNAL, detail=self.describe(error)), self.INTERNAL
         return Ending.FINISHED, ""
@@ -376,12 +371,10 @@ class Worker:
         if self._also_parked is None:
             return [], []
         try:
-            return await self._also_parked(job, code)
+            return await run_isolated(partial(self._also_parked, job, code))
         except (Unavailable, OutcomeUnknown):
             raise
-        except BaseException as error:
-            if not is_failure(error):
-                raise
+        except Exception as error:
             self._log_job(logging.ERROR, "parking the job alone", job, error, code=code)
             return [], []
 

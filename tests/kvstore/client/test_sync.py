@@ -4,7 +4,6 @@ The store is embedded."""
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import gc
 import inspect
 import os
@@ -297,9 +296,7 @@ def test_iterators_can_be_dropped_on_the_loop_and_elsewhere_at_once(
     next(here[0]), next(there[0])
     hand_over = asyncio.run_coroutine_threadsafe
 
-    def collecting(
-        work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop
-    ) -> concurrent.futures.Future[object]:
+    def collecting(work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop) -> object:
         monkeypatch.undo()
         loop.call_soon_threadsafe(there.clear)
         here.clear()

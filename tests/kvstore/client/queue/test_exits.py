@@ -1,4 +1,4 @@
-"""Whatever a handler raises is a failed attempt. Only a real signal stops its worker."""
+"""`KeyboardInterrupt` stops the worker. Anything else that a handler raises is a failed attempt."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ each_error = pytest.mark.parametrize(
     "make",
     [
         lambda: SystemExit(2),
-        KeyboardInterrupt,
         GeneratorExit,
         BaseException,
         asyncio.CancelledError,
-        lambda: BaseExceptionGroup("", [ValueError(), BaseExceptionGroup("", [SystemExit(), KeyboardInterrupt()])]),
+        lambda: BaseExceptionGroup("", [ValueError(), BaseExceptionGroup("", [SystemExit()])]),
     ],
     ids=lambda make: type(make()).__name__,
 )
@@ -67,17 +66,12 @@ async def cancels_itself(run: JobRun) -> None:
     await asyncio.Event().wait()
 
 
-async def exits_like_a_script(*args: object) -> None:
-    args = object()  # type: ignore[assignment]
-    sys.exit(2 if args else 1)
-
-
 class UnprintableError(Exception):
     def __repr__(self) -> str:
         raise AttributeError
 
 
-@pytest.mark.parametrize("handler", [cancels_itself, exits_like_a_script, lambda run: throw(UnprintableError())])
+@pytest.mark.parametrize("handler", [cancels_itself, lambda run: throw(UnprintableError())])
 async def test_an_odd_failure_is_counted_too(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, handler: Any
 ) -> None:
@@ -110,13 +104,12 @@ async def main():
         queue = kv.queue("jobs", int, attempts_max=1)
         await queue.put(1)
         working = asyncio.create_task(queue.work(handler))
-        while not (await queue.counts()).dead:
+        while "signal" in sys.argv[2] or not (await queue.counts()).dead:
             await asyncio.sleep(0.01)
         working.cancel()
         await asyncio.wait([working])
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 asyncio.new_event_loop().run_until_complete(main())  # unlike asyncio.run, this leaves SIGINT to Python
 """
 
@@ -125,14 +118,12 @@ asyncio.new_event_loop().run_until_complete(main())  # unlike asyncio.run, this 
     ("code", "status", "dead"),
     [
         ("sys.exit(2)", 0, 1),
-        ("raise KeyboardInterrupt", 0, 1),
+        ("raise KeyboardInterrupt", -signal.SIGINT, 0),
         ("signal.raise_signal(signal.SIGINT)", -signal.SIGINT, 0),
-        ("signal.raise_signal(signal.SIGTERM)", 7, 0),
+        ("signal.raise_signal(signal.SIGTERM); sys.exit(2)", -signal.SIGTERM, 1),
     ],
 )
-def test_only_a_signal_ends_the_program_from_within_a_handler(
-    tmp_path: Path, code: str, status: int, dead: int
-) -> None:
+def test_signals_stop_the_worker_but_sys_exit_does_not(tmp_path: Path, code: str, status: int, dead: int) -> None:
     command = [sys.executable, "-c", PROGRAM, str(tmp_path), code]
     ended = subprocess.run(command, timeout=PATIENCE_S, check=False, capture_output=True, text=True)
     assert ended.returncode == status, ended.stderr
