@@ -16,6 +16,8 @@ release.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from kvstore.client.checks.arguments import Level, lease_for
 from kvstore.client.client import Client
 from kvstore.client.collections.collection import Change, Collection, CollectionWatch, Item, ItemKey
@@ -86,6 +88,9 @@ from kvstore.protocol.model import (
     present,
     unchanged,
 )
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
 
 __version__ = "3.0.0"
 
@@ -159,6 +164,7 @@ __all__ = [
     "absent",
     "connect",
     "connect_sync",
+    "instrument",
     "key_after",
     "key_bytes",
     "key_parts",
@@ -256,3 +262,21 @@ def connect_sync(
         server_name=server_name,
     )
     return SyncClient(lambda: client)
+
+
+def instrument(kv: Client | SyncClient, tracer_provider: TracerProvider | None = None) -> None:
+    """Record an OpenTelemetry span for each read, write and job of `kv`, and carry the current trace into new jobs.
+
+        kvstore.instrument(kv)
+
+    `tracer_provider` defaults to the global provider. A second call only replaces the provider. Spans contain no keys,
+    values or error messages. Raises `ModuleNotFoundError` unless the `otel` extra is installed.
+    """
+    try:
+        from kvstore.client.spans import Spans
+    except ModuleNotFoundError as error:
+        raise ModuleNotFoundError(
+            "kvstore.instrument requires OpenTelemetry: run `pip install 'kvstore-raft[otel]'`", name=error.name
+        ) from error
+    kv._tracing.spans = spans = Spans(tracer_provider, __version__)
+    kv.around_request = spans.request

@@ -23,7 +23,7 @@ from collections.abc import (
     Iterable,
     Sequence,
 )
-from contextlib import AbstractContextManager, aclosing, suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
@@ -51,6 +51,7 @@ from kvstore.client.coordination.watch import Stream, Watch, What
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
+from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import Attempts, changed_key
 from kvstore.client.transactions.refusals import refused_key
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
@@ -143,7 +144,7 @@ _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
 
 
-class Client:
+class Client(Traceable):
     """The asyncio client of a store. `kvstore.connect` and `kvstore.open_embedded` return one.
 
         async with kvstore.connect("127.0.0.1:7421") as kv:
@@ -198,9 +199,7 @@ class Client:
         self._closed = False
         self._state: LoopState | None = None  # of the loop that called last
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
-        self.around_request: Callable[[object], AbstractContextManager[object]] | None = None
-        """For tracing: a function that gets each read or write, such as a `Txn`, and returns a context manager. The
-        request runs within it, with all its retries."""
+        self._tracing = Tracing()
         tell_of_forks(self)
 
     async def start(self) -> None:
@@ -566,7 +565,7 @@ class Client:
 
         Only workers use the last three. With the defaults, they retry a job for about two hours.
         """
-        return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s))
+        return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
@@ -1241,8 +1240,8 @@ class Client:
         return self._timeout_s if timeout is None else checked_timeout(timeout)
 
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
-        if self.around_request is not None:
-            with self.around_request(request):
+        if self._tracing.around_request is not None:
+            with self._tracing.around_request(request):
                 return await self._result_of(self._begin_write(request, timeout), request)
         return await self._result_of(self._begin_write(request, timeout), request)
 
@@ -1258,8 +1257,8 @@ class Client:
     async def _read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
     ) -> object:
-        if self.around_request is not None:
-            with self.around_request(request):
+        if self._tracing.around_request is not None:
+            with self._tracing.around_request(request):
                 return await self._result_of(
                     self._begin_read(request, level, revision, timeout, route, address), request
                 )

@@ -55,6 +55,7 @@ from kvstore.client.queue.typed import (
     TypedQueue,
 )
 from kvstore.client.queue.worker import LEASE_S, STOP_S
+from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import Attempts
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
 from kvstore.protocol.errors import Refused, Unavailable
@@ -97,6 +98,7 @@ class _Thread:
         except BaseException:
             self._stop()
             raise
+        self.client._tracing = owner._tracing
         self._when_dropped = weakref.finalize(owner, self._dropped)
         self._when_dropped.atexit = False  # functions of `atexit` may still use the client
 
@@ -347,7 +349,7 @@ def _noting(method: Callable[Concatenate[Part, P], T]) -> Callable[Concatenate[_
     return call
 
 
-class SyncClient:
+class SyncClient(Traceable):
     """The blocking client of a store, returned by `kvstore.connect_sync` and `kvstore.open_embedded_sync`.
 
         kv = kvstore.connect_sync("127.0.0.1:7421")
@@ -362,6 +364,7 @@ class SyncClient:
 
     def __init__(self, make_client: Callable[[], Client], folder: str = "") -> None:
         self._make_client = make_client
+        self._tracing = Tracing()
         self._folder = folder  # the real path of an embedded store
         self._running: _Thread | None = None
         self._starting = threading.Lock()
@@ -582,7 +585,7 @@ class SyncClient:
         pause_max_s: float = PAUSE_MAX_S,
     ) -> SyncTypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. See `Client.queue`."""
-        return SyncTypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s))
+        return SyncTypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
@@ -975,6 +978,7 @@ class DualClient(Client):
 
     def __enter__(self) -> SyncClient:
         self._blocking = SyncClient(lambda: self, self._place)
+        self._blocking._tracing = self._tracing
         return self._blocking.__enter__()
 
     def __exit__(self, *_: object) -> None:

@@ -12,7 +12,7 @@ STABLE = """
     PutResult QuotaExceeded Range RangeResult Record RecordExists RecordMismatch Refused Relation RevisionCompacted
     SortBy StartupError SyncClient SyncCollection SyncCollectionWatch SyncElection SyncTransaction SyncTypedQueue
     SyncWatch Target Transaction Txn TxnResult TypedJob TypedQueue Unavailable Value Watch absent connect connect_sync
-    key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present show_key
+    instrument key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present show_key
     unchanged
 """
 

@@ -76,7 +76,7 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
         about = Parser().parsestr(opened.read(next(name for name in names if name.endswith("/METADATA"))).decode())
     assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{about['Version']}.dist-info"}
     assert about["Version"] == kvstore.__version__
-    assert about.get_all("Provides-Extra") == ["server"], "code outside the wheel uses a dependency group"
+    assert about.get_all("Provides-Extra") == ["otel", "server"], "code outside the wheel uses a dependency group"
     assert not re.search(r"\]\((?!https://)", str(about.get_payload())), "PyPI cannot resolve a relative link"
     assert {name for name in names if name.startswith("kvstore/")} == {
         path.relative_to(ROOT).as_posix()
@@ -126,7 +126,8 @@ def test_pinned_versions_are_the_tested_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("folder", "named"), [("kvstore", EXTRAS["server"]), ("services", GROUPS["shop"] + GROUPS["traces"])]
+    ("folder", "named"),
+    [("kvstore", EXTRAS["server"] + EXTRAS["otel"]), ("services", GROUPS["shop"] + GROUPS["traces"])],
 )
 def test_each_imported_package_is_a_declared_dependency(folder: str, named: list[str]) -> None:
     listed = packages([*PROJECT["dependencies"], *named])

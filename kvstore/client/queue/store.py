@@ -7,12 +7,15 @@ from typing import Protocol
 
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
 
 
 class Store(Protocol):
     """A `Client`."""
+
+    _tracing: Tracing
 
     async def get(self, key: bytes) -> Record | None: ...
 

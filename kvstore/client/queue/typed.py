@@ -25,6 +25,7 @@ from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
 from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
+from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
 from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key
@@ -108,12 +109,15 @@ class _Worker(Worker):
 class QueueLayout(Generic[T]):
     """The keys and values of a typed queue. It needs no client. The arguments are those of `Client.queue`."""
 
-    def __init__(self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float) -> None:
+    def __init__(
+        self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float, tracing: Tracing
+    ) -> None:
         prefix = name if isinstance(name, bytes) else queue_prefix(name)
         # Where version 1.0.0 kept this queue.
         self.old_prefix = None if isinstance(name, bytes) else key_bytes((name,) if isinstance(name, str) else name)
         self.queue = Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
         self._values: Values[T] = Values(kind)
+        self._tracing = tracing
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
         """Return the id and the write of a new job. Raises like `TypedQueue.put`."""
@@ -126,7 +130,8 @@ class QueueLayout(Generic[T]):
                 "their own, and give the job their keys"
             )
         id, now = secrets.token_hex(16), self.queue.clock_ms()
-        return id, self.queue.write(Job(_KIND, id, now + math.ceil(delay_s * 1000), now, value=msgspec.Raw(data)))
+        due_ms, traceparent = now + math.ceil(delay_s * 1000), self._tracing.traceparent()
+        return id, self.queue.write(Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data)))
 
     @contextmanager
     def naming_rights(self) -> Iterator[None]:

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Final
 
@@ -88,7 +88,7 @@ class Worker:
       same transaction. If a comparison fails, it is called again.
     - `chance`: for the pauses between attempts.
 
-    For tracing, metrics and another log, override `attempt`, `on_lease_lost`, `describe` and `log`. Raises
+    For metrics and another log, override `attempt`, `on_lease_lost`, `describe` and `log`. Raises
     `ValueError` if `at_once` is below 1, or `stop_s` is negative.
     """
 
@@ -169,8 +169,10 @@ class Worker:
         """
         self._left_due_ms = self._queue.clock_ms()
         self._member = Member(self._store, self._queue, self._lease_s, self._assumes_crash, self.log)
+        spans = self._store._tracing.spans
         async with cancelled_by_sigterm():
-            await self._work(self._member)
+            with spans.suppressed() if spans else nullcontext():
+                await self._work(self._member)
 
     async def _work(self, member: Member) -> None:
         task = asyncio.current_task()
@@ -253,7 +255,10 @@ class Worker:
             return False
         job = run.job
         try:
-            await self.attempt(run)
+            if spans := self._store._tracing.spans:
+                await spans.process(show_key(self._queue.prefix), job.traceparent, partial(self.attempt, run))
+            else:
+                await self.attempt(run)
         except JobLost:
             # This is usual: somebody has asked for the same job again. A lost lease has a warning of its own.
             self.log(logging.INFO, "job has changed meanwhile", kind=job.kind, subject=job.subject)

@@ -13,16 +13,17 @@ import atexit
 import hmac
 import math
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from opentelemetry import trace
-from opentelemetry.context import Context
+from opentelemetry.context import Context, attach, detach
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
-from opentelemetry.sdk.trace.sampling import Decision, Sampler, SamplingResult
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, Decision, Sampler, SamplingResult
 
 import kvstore
 from services.shared.private_files import variable
@@ -34,7 +35,7 @@ _SECRET_CHARS_MIN: Final = 16
 class Recorder:
     """Makes the spans of one process. Raises `kvstore.StartupError` if a variable is wrong."""
 
-    def __init__(self, service: str) -> None:
+    def __init__(self, service: str, admit_store_span: Callable[[], bool]) -> None:
         sampler = _KeyedSampler(_ratio(), variable("TRACES_SECRET"))
         try:
             processor = BatchSpanProcessor(OTLPSpanExporter())
@@ -43,6 +44,8 @@ class Recorder:
         resource = Resource.create({"service.name": variable("OTEL_SERVICE_NAME") or service})
         provider = TracerProvider(sampler, resource, shutdown_on_exit=False)
         provider.add_span_processor(processor)
+        self.store_provider = TracerProvider(_ConditionalSampler(admit_store_span), resource, shutdown_on_exit=False)
+        self.store_provider.add_span_processor(processor)
         self._tracer = provider.get_tracer("services")
         self._closing = threading.Event()
 
@@ -81,12 +84,27 @@ class Recorded:
         ids = span.get_span_context()
         self.traceparent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-0{ids.trace_flags.sampled:d}"
 
+    def activate(self) -> Callable[[], None]:
+        """Make this OpenTelemetry's current span, and return a function that restores the previous one."""
+        return partial(detach, attach(trace.set_span_in_context(self._span)))
+
     def fail(self, code: str) -> None:
         self._span.set_attribute("error.type", code)
         self._span.set_status(trace.StatusCode.ERROR)
 
     def link(self, other: Recorded) -> None:
         self._span.add_link(other._span.get_span_context())
+
+
+class _ConditionalSampler(Sampler):
+    def __init__(self, condition: Callable[[], bool]) -> None:
+        self._condition = condition
+
+    def should_sample(self, *args: Any, **kwargs: Any) -> SamplingResult:
+        return (ALWAYS_ON if self._condition() else ALWAYS_OFF).should_sample(*args, **kwargs)
+
+    def get_description(self) -> str:
+        return "Conditional"
 
 
 class _KeyedSampler(Sampler):

@@ -8,8 +8,8 @@ Without an OTLP address, the services only pass the trace on. Nothing of OpenTel
 installed. With one, they also record spans (`otlp.py`):
 
 - `work` is the span of a request, of an attempt at a job, or of a delivery.
-- `call` is a span within it: a request to the store, to another service or to the provider. A call outside of any work,
-  such as a poll, has no span.
+- `call` is a span within it: a request to another service or to the provider. `kvstore.instrument` adds the store's
+  requests. A call outside of any work, such as a poll, has no span.
 - `join` moves the rest of the work into an earlier trace. So all that happens to an order is in the trace of its sale.
 
 A span has only names, codes and numbers that we have chosen. Never add a path, a key of the store, a header, a body or
@@ -107,7 +107,7 @@ def start_recording(service: str) -> None:
             f"an OTLP address is set, but {error.name} is not installed: run `pip install --group traces` in the "
             "repository, or unset OTEL_EXPORTER_OTLP_ENDPOINT"
         ) from None
-    _recorder = Recorder(service)
+    _recorder = Recorder(service, _admit_store_span)
 
 
 def is_recording() -> bool:
@@ -128,9 +128,11 @@ class Span:
 
     def __enter__(self) -> Recorded:
         self._before = _current.set(self.own.traceparent)
+        self._deactivate = self.own.activate()
         return self.own
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._deactivate()
         _current.reset(self._before)
         if isinstance(error, Exception):
             self.own.fail(error.code if isinstance(error, kvstore.KvError) else type(error).__name__)
@@ -155,12 +157,20 @@ class _Work(Span):
         _work.reset(self._work_before)
         super().__exit__(kind, error, trace)
 
+    def reserve_span(self) -> bool:
+        """Count a child span against the limit. Return False if it must not be recorded."""
+        if self.spans_left <= 0 or not recorded():
+            return False
+        self.spans_left -= 1
+        return True
+
     def leave(self) -> None:
         """Go on in the work's own trace."""
         if self.joined is not None:
             self.joined.end()
             self.joined = None
             _current.set(self.own.traceparent)
+            self.own.activate()
 
 
 def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
@@ -174,9 +184,8 @@ def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> Ab
 def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
     """Return the span of a request that the current work sends."""
     present = _work.get()
-    if _recorder is None or present is None or present.spans_left <= 0 or not recorded():
+    if _recorder is None or present is None or not present.reserve_span():
         return _NO_SPAN
-    present.spans_left -= 1
     return Span(_recorder.begin(name, "CLIENT", _current.get(), attributes))
 
 
@@ -203,6 +212,7 @@ def join(earlier: str) -> None:
         joined.link(present.own)
         present.own.link(joined)
         _current.set(joined.traceparent)
+        joined.activate()  # until the enclosing span ends
 
 
 # --- spans of HTTP and of the store -----------------------------------------------------------------------------------
@@ -220,8 +230,8 @@ def client_middlewares() -> list[aiohttp.ClientMiddlewareType]:
 
 def trace_store(store: kvstore.Client) -> None:
     """Give each request of this client a span."""
-    if is_recording():
-        store.around_request = _asked
+    if _recorder is not None:
+        kvstore.instrument(store, _recorder.store_provider)
 
 
 @web.middleware
@@ -263,9 +273,7 @@ def _note_status(span: Recorded | None, status: int, fails_from: int) -> None:
             span.fail(str(status))
 
 
-def _asked(request: object) -> AbstractContextManager[object]:
+def _admit_store_span() -> bool:
     present = _work.get()
-    if present is None or present.has_ended:  # a task that a request has started may poll for ever
-        return _NO_SPAN
-    operation = type(request).__name__
-    return call(f"kvstore {operation}", {"db.system.name": "kvstore", "db.operation.name": operation})
+    # A task that a request has started may keep polling after the request has ended.
+    return present is not None and not present.has_ended and present.reserve_span()

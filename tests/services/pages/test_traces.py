@@ -114,8 +114,9 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
     paths = collector.paths(sale.trace_id)
     placed = "POST /checkout > POST > POST /v1/orders"
     charged = "job payment > provider authorise > POST /v1/charges"
-    assert {f"{placed} > kvstore Txn", f"{placed} > {charged}"} <= paths
+    assert {f"{placed} > Txn", f"{placed} > {charged}"} <= paths
     assert f"{placed} > POST /v1/orders/{{id}}/payments > {charged}" in paths, "the second card"
+    assert {f"{placed} > POST /v1/orders/{{id}}/payments > Txn", f"{placed} > job payment > Txn"} <= paths
     assert f"{placed} > webhook order.placed > POST /v1/tokens" in paths
     assert all(path.startswith("POST /checkout") for path in paths), "every span has its parent"
     assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
@@ -125,7 +126,7 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
         link.trace_id for s in collector.spans if s.trace_id == second.trace_id for link in s.links
     }
     registered = collector.paths((await collector.span("POST /register")).trace_id)
-    assert "POST /register > POST > POST /v1/users > kvstore Txn" in registered
+    assert "POST /register > POST > POST /v1/users > Txn" in registered
     sent = b"".join(collector.bodies)
     assert [word for word in ("grace", "Hopper", "tok_", "Bearer", "eyJ", PASSWORD) if word.encode() in sent] == []
 
@@ -143,8 +144,9 @@ async def test_the_spans_of_one_request_are_bounded(collector: Collector, store:
         later = asyncio.create_task(store.get(b"after the request"))
     await later
     await collector.all_arrived()
-    assert [span.name for span in collector.spans][:-1] == ["kvstore Add", *["call"] * 499, "stream", "request"]
+    assert [span.name for span in collector.spans][:-1] == ["Add", *["call"] * 499, "stream", "request"]
     assert b"out_of_range" in collector.bodies[0]
+    assert b"db.system.name" in collector.bodies[0]
     assert b"secret" not in collector.bodies[0]
 
 

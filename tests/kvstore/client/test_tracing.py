@@ -1,0 +1,180 @@
+"""Tests of `kvstore.instrument`."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind, StatusCode
+
+import kvstore
+from tests.support.patience import PATIENCE_S
+
+JOB = "process _queue/emails/"
+
+
+class Traces:
+    def __init__(self) -> None:
+        exporter = InMemorySpanExporter()
+        self.provider = TracerProvider(shutdown_on_exit=False)
+        self.provider.add_span_processor(SimpleSpanProcessor(exporter))
+        self.span = self.provider.get_tracer("test").start_as_current_span
+        self.finished = exporter.get_finished_spans
+
+    def paths(self) -> list[str]:
+        """Return each span with its ancestors, as `root > child`, sorted."""
+        paths: dict[int, str] = {}
+        for span in sorted(self.finished(), key=lambda span: span.start_time or 0):
+            paths[span.context.span_id] = f"{paths[span.parent.span_id]} > {span.name}" if span.parent else span.name
+        return sorted(paths.values())
+
+
+@pytest.fixture
+def traces() -> Traces:
+    return Traces()
+
+
+@pytest.fixture
+def blocking(tmp_path: Path) -> Iterator[kvstore.SyncClient]:
+    with kvstore.open_embedded_sync(tmp_path / "store") as kv:
+        yield kv
+
+
+async def test_spans_follow_the_conventions_and_contain_no_data(traces: Traces, tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path / "store") as kv:
+        kvstore.instrument(kv, traces.provider)
+        kvstore.instrument(kv, traces.provider)
+        await kv.put("secret", "secret")
+        with pytest.raises(kvstore.NotANumber):
+            await kv.add("secret", 1)
+    put, add = traces.finished()
+    assert (put.name, put.kind, put.status.status_code) == ("Put", SpanKind.CLIENT, StatusCode.UNSET)
+    assert add.status.status_code is StatusCode.ERROR
+    assert add.attributes == {
+        "db.system.name": "kvstore",
+        "db.operation.name": "Add",
+        "db.response.status_code": "not_a_number",
+        "error.type": "not_a_number",
+    }
+    assert (add.events, add.status.description) == ((), None)
+    assert "secret" not in put.to_json() + add.to_json()
+
+
+def test_each_thread_has_its_own_parent_after_reopening(traces: Traces, blocking: kvstore.SyncClient) -> None:
+    barrier = threading.Barrier(2, timeout=PATIENCE_S)
+
+    def read(name: str) -> None:
+        with traces.span(name):
+            barrier.wait()
+            blocking.get(name)
+
+    kvstore.instrument(blocking, traces.provider)
+    blocking.close()
+    with blocking, ThreadPoolExecutor(2) as pool:
+        list(pool.map(read, "ab"))
+    assert traces.paths() == ["a", "a > Range", "b", "b > Range"]
+
+
+def test_a_client_can_be_instrumented_before_its_with_block(traces: Traces, tmp_path: Path) -> None:
+    kvstore.instrument(client := kvstore.open_embedded(tmp_path / "store"), traces.provider)
+    with client as kv:
+        kv.put("a", "1")
+    assert traces.paths() == ["Put"]
+
+
+def test_around_request_works_on_a_blocking_client(blocking: kvstore.SyncClient) -> None:
+    requests: list[object] = []
+
+    def record(request: object) -> nullcontext[None]:
+        requests.append(request)
+        return nullcontext()
+
+    blocking.around_request = record
+    blocking.put("a", "1")
+    assert requests == [kvstore.Put("a", "1")]
+
+
+@pytest.mark.parametrize("is_worker_traced", [True, False])
+async def test_each_attempt_continues_the_trace(traces: Traces, tmp_path: Path, is_worker_traced: bool) -> None:
+    retried = asyncio.Event()
+
+    async def send(txn: kvstore.Transaction, job: kvstore.TypedJob[str]) -> None:
+        await txn.get("a")
+        if job.attempt == 0:
+            raise ValueError(job.value)
+        retried.set()
+
+    async with kvstore.open_embedded(tmp_path / "store") as kv, kvstore.open_embedded(tmp_path / "store") as other:
+        kvstore.instrument(kv, traces.provider)
+        with traces.span("request"):
+            await kv.queue("emails", str).put("secret")
+        worker = asyncio.create_task((kv if is_worker_traced else other).queue("emails", str, pause_min_s=0).work(send))
+        await asyncio.wait_for(retried.wait(), PATIENCE_S)
+        worker.cancel()
+        await asyncio.wait([worker])
+        assert await other.queue("emails", str).counts() == (0, 0, 0)
+    errors = [(span.attributes or {}).get("error.type") for span in traces.finished() if span.name == JOB]
+    assert errors == (["internal", None] if is_worker_traced else [])
+    assert traces.paths().count(f"request > {JOB} > Range") == len(errors)
+    roots = {span.name for span in traces.finished() if span.parent is None}
+    assert roots <= {"request", "Delete", "Range"}, "only the worker's startup checks are traced, not its lease"
+    assert not any("secret" in span.to_json() for span in traces.finished())
+
+
+def test_a_blocking_handler_continues_the_trace(traces: Traces, blocking: kvstore.SyncClient) -> None:
+    emails, handled = blocking.queue("emails", str), threading.Semaphore(0)
+
+    def send(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[str]) -> None:
+        with traces.span(job.value):
+            txn.get("a")
+        handled.release()
+
+    emails.put("untraced")
+    kvstore.instrument(blocking, traces.provider)
+    with traces.span("request"), blocking.transaction() as txn:
+        emails.within(txn).put("traced")
+    with ThreadPoolExecutor(1) as pool, blocking:
+        worker = pool.submit(emails.work, send)
+        assert all(handled.acquire(timeout=PATIENCE_S) for _ in range(2))
+    worker.result()
+    assert {f"request > {JOB} > traced > Range", f"{JOB} > untraced > Range"} <= set(traces.paths())
+
+
+FORK = """
+import os, sys, kvstore, pytest
+kv = kvstore.connect_sync("127.0.0.1:1", timeout_s=0.01)
+pytest.raises(kvstore.Unavailable, kv.get, "a")
+assert "opentelemetry" not in sys.modules
+
+from opentelemetry import trace
+from tests.kvstore.client.test_tracing import Traces
+kvstore.instrument(kv)
+trace.set_tracer_provider((traces := Traces()).provider)
+if os.fork() == 0:
+    pytest.raises(kvstore.Unavailable, kv.get, "a")
+    print(*traces.paths(), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_the_global_provider_is_loaded_on_demand_and_survives_a_fork() -> None:
+    result = subprocess.run([sys.executable, "-c", FORK], capture_output=True, text=True, timeout=PATIENCE_S)
+    assert result.stdout == "Range\n", result.stderr
+
+
+def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "kvstore.client.spans", raising=False)
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    with pytest.raises(ModuleNotFoundError, match=r"kvstore-raft\[otel\]"):
+        kvstore.instrument(kvstore.connect("127.0.0.1:1"))
