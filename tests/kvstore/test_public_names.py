@@ -12,8 +12,8 @@ STABLE = """
     PutResult QuotaExceeded Range RangeResult Record RecordExists RecordMismatch Refused Relation RevisionCompacted
     SortBy StartupError SyncClient SyncCollection SyncCollectionWatch SyncElection SyncTransaction SyncTypedQueue
     SyncWatch Target Transaction Txn TxnResult TypedJob TypedQueue Unavailable Value Watch absent connect connect_sync
-    instrument key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present show_key
-    unchanged
+    instrument key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present
+    show_key unchanged
 """
 
 
