@@ -16,7 +16,7 @@ from kvstore.client.queue.attempts import Ending, JobLost, JobRun
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import QueueInTransaction
 from kvstore.client.queue.worker import Worker
-from kvstore.client.sync import SyncTransactionCollection
+from kvstore.client.sync import SyncQueueInTransaction, SyncTransactionCollection
 from kvstore.protocol.model import (
     RESTORED_AHEAD,
     AccessKey,
@@ -36,7 +36,6 @@ from kvstore.protocol.model import (
     PrefixSize,
     SlowRequest,
     append_key,
-    append_position,
 )
 from kvstore.system.tls.certificates import Kept
 from kvstore.system.tls.https import accept_tls
@@ -67,10 +66,10 @@ __all__ = [
     "Queue",
     "QueueInTransaction",
     "SlowRequest",
+    "SyncQueueInTransaction",
     "SyncTransactionCollection",
     "TransactionCollection",
     "Worker",
     "accept_tls",
     "append_key",
-    "append_position",
 ]

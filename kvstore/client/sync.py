@@ -774,9 +774,13 @@ class SyncTypedQueue(Generic[T]):
         """Return the operation that adds a job, for `txn`. See `TypedQueue.put_op`."""
         return self._layout.new_job(value, delay_s)[1]
 
-    def within(self, txn: SyncTransaction) -> QueueInTransaction[T]:
+    put_if_absent = _blocking(TypedQueue.put_if_absent)
+    replace = _blocking(TypedQueue.replace)
+    cancel = _blocking(TypedQueue.cancel)
+
+    def within(self, txn: SyncTransaction) -> SyncQueueInTransaction[T]:
         """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
-        return QueueInTransaction(self._layout, txn)
+        return SyncQueueInTransaction(txn._thread, QueueInTransaction(self._layout, txn._part))
 
     def work(
         self,
@@ -839,6 +843,15 @@ class SyncTypedQueue(Generic[T]):
         """Delete a dead letter. Return False if there is none with this id."""
         thread, queue = self._here()
         return thread.run(lambda: queue.drop(id))
+
+
+class SyncQueueInTransaction(_Part[QueueInTransaction[T]]):
+    """A blocking `QueueInTransaction`."""
+
+    put = _noting(QueueInTransaction.put)
+    put_if_absent = _blocking(QueueInTransaction.put_if_absent)
+    replace = _blocking(QueueInTransaction.replace)
+    cancel = _blocking(QueueInTransaction.cancel)
 
 
 class SyncCollection(CollectionParts[T]):

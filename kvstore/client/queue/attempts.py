@@ -195,9 +195,8 @@ class JobRun:
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
             calls, began_s = calls + 1, time()
             txn._conditions += ours
-            txn.delete(self.key)
-            if self._mark is not None:
-                txn.delete(self._mark.key)
+            for key in self._keys_to_delete():
+                txn.delete(key)
             try:
                 await body(txn)
             except KvError as error:
@@ -219,14 +218,20 @@ class JobRun:
                 if refused.code not in CONFLICTS or calls >= calls_max:
                     raise
 
-    async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
-        key = self.key
-        ours = (self._fence, unchanged(key, self.revision))
-        # A transaction must not both put and delete a key. `success` may put a new job with the key of this one.
-        if not any(type(operation) is Put and operation.key == key for operation in success):
-            success = (Delete(key), *success)
+    def _keys_to_delete(self) -> list[bytes]:
+        keys = [self.key]
+        if self.job.is_indexed:
+            keys.append(self._queue.index_key(self.job.kind, self.job.subject))
         if self._mark is not None:
-            success = (Delete(self._mark.key), *success)
+            keys.append(self._mark.key)
+        return keys
+
+    async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
+        ours = (self._fence, unchanged(self.key, self.revision))
+        # A transaction must not both put and delete a key. `success` may put a new job with the key of this one.
+        for key in self._keys_to_delete():
+            if not any(type(operation) is Put and operation.key == key for operation in success):
+                success = (Delete(key), *success)
         if (await self._store.txn((*ours, *compare), success)).succeeded:
             self.is_ended = True
             return True

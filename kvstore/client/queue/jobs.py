@@ -4,6 +4,7 @@
 |---|---|
 | `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: it may begin at that time |
 | `parked/{kind}/{subject}` | `ParkedJob`: a dead letter, which has failed permanently |
+| `id/{kind}/{subject}` | the due time of an indexed job, from which its key can be derived |
 | `begun/{partition}` | the number of its owners since the last release. Above 1, an owner may have crashed |
 | `begun/{partition}/{hash of a job's key}` | a mark: a worker has begun this job after a crash (`suspects.py`) |
 | `worker/member/{lease}` | nothing, or `away` if this worker wants no share. The record is under its lease |
@@ -59,6 +60,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `traceparent` is the trace of the request that caused the job.
     - A job with `once` gets one attempt, and is dropped if that fails.
     - `value` is the JSON of a job of a `TypedQueue`. It is kept byte for byte.
+    - A job with `is_indexed` has an index entry, which is written and deleted in the same transactions as the job.
     """
 
     kind: str
@@ -71,6 +73,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     traceparent: str = ""
     once: bool = False
     value: msgspec.Raw = _NO_VALUE
+    is_indexed: bool = False
 
     @property
     def due_since_ms(self) -> int:
@@ -106,8 +109,7 @@ def _now_ms() -> int:
 class Queue:
     """A durable queue below `prefix`. It has no connection: it makes the operations for your transactions.
 
-    Most programs use `Client.queue`, which is built on this class. Use this one for several kinds of jobs in one queue,
-    or for jobs that have names and can be cancelled.
+    Applications use `Client.queue`, which is built on this class.
 
         emails = Queue(b"emails/")
         await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), emails.put("welcome", "1")])
@@ -181,6 +183,11 @@ class Queue:
             raise ValueError(f"due_ms must be in milliseconds since 1970, not {job.due_ms}")
         return Put(self.key(job.kind, job.subject, job.due_ms), encode(job))
 
+    def write_with_index(self, job: Job) -> list[Put]:
+        """Return the writes of a job and of its index entry, if it has one. Raises `ValueError` like `put`."""
+        index = [Put(self.index_key(job.kind, job.subject), b"%d" % job.due_ms)] if job.is_indexed else []
+        return [self.write(job), *index]
+
     def cancel(self, kind: str, subject: str, due_ms: int) -> Delete:
         """Return the delete of a job, for the transaction that makes it needless. If a worker has begun the job, its
         handler runs on, but cannot finish it."""
@@ -189,7 +196,7 @@ class Queue:
     def move(self, record: Record, job: Job, due_ms: int) -> tuple[Job, list[Compare], list[Operation]]:
         """Return the job of a record with another due time, and the comparisons and writes that move it there."""
         moved = msgspec.structs.replace(job, due_ms=due_ms)
-        writes: list[Operation] = [] if due_ms == job.due_ms else [Delete(record.key), self.write(moved)]
+        writes: list[Operation] = [] if due_ms == job.due_ms else [Delete(record.key), *self.write_with_index(moved)]
         return moved, [unchanged(record.key, record.mod_revision)], writes
 
     def unpark(self, record: Record) -> tuple[ParkedJob, list[Compare], list[Operation]] | None:
@@ -198,12 +205,12 @@ class Queue:
         parked = self.read_parked(record)
         job = parked.job
         if parked.unread is not None:
-            put = Put(self.key(job.kind, job.subject, job.due_ms), parked.unread)
+            puts = [Put(self.key(job.kind, job.subject, job.due_ms), parked.unread)]
         elif parked.code == UNREADABLE:
             return None
         else:
-            put = self.write(msgspec.structs.replace(job, due_ms=self.clock_ms(), attempt=0))
-        return parked, [unchanged(record.key, record.mod_revision)], [Delete(record.key), put]
+            puts = self.write_with_index(msgspec.structs.replace(job, due_ms=self.clock_ms(), attempt=0))
+        return parked, [unchanged(record.key, record.mod_revision)], [Delete(record.key), *puts]
 
     def pause_s(self, attempt: int, chance: float = 0.0) -> float:
         """Return the pause after a failed attempt, in seconds. The first attempt has the number 0. `chance`, from 0 to
@@ -221,6 +228,10 @@ class Queue:
     def parked_key(self, kind: str, subject: str) -> bytes:
         """Return the key that a job has as a dead letter."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
+
+    def index_key(self, kind: str, subject: str) -> bytes:
+        """Return the key of a job's index entry."""
+        return self.prefix + f"id/{kind}/{subject}".encode()
 
     def begun_key(self, partition: int) -> bytes:
         """Return the key that counts the owners of a partition. It is also the prefix of the partition's marks."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
+
+T = TypeVar("T")
 
 
 class Store(Protocol):
@@ -50,6 +52,6 @@ class Store(Protocol):
 
     async def txn(self, compare: Sequence[Compare] = ..., success: Sequence[Operation] = ...) -> TxnResult: ...
 
-    async def run_transaction(self, body: Callable[[Transaction], Awaitable[None]], *, attempts: int) -> None: ...
+    async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]], *, attempts: int = ...) -> T: ...
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = ...) -> Lease: ...

@@ -1,7 +1,7 @@
 """A queue as most programs use it: jobs of one type, and a handler that runs as a transaction.
 
-It is a view of a `Queue`, and its workers are `Worker`s. All its jobs have the same kind. The subject of a job is a
-random id. So no job replaces another one, and each has its own dead letter.
+It is a view of a `Queue`, and its workers are `Worker`s. All its jobs have the same kind. The subject of a job is its
+id, which is either random or chosen by the caller. Only jobs with a chosen id are indexed, so others take one write.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -38,6 +38,7 @@ T = TypeVar("T")
 HANDLERS_AT_ONCE: Final = 16
 # A dead letter is one record. It has the value, the other fields of the job, and a detail of at most 12,000 bytes.
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
+_ID_CHARS_MAX: Final = 200  # an id is part of a key, and one of the other fields of a dead letter
 _KIND: Final = "job"
 QUEUES: Final = b"_queue/"  # no tuple begins like this, and so no key of a collection
 
@@ -46,8 +47,8 @@ QUEUES: Final = b"_queue/"  # no tuple begins like this, and so no key of a coll
 class TypedJob(Generic[T]):
     """A job, as passed to its handler.
 
-    `id` is the same in every attempt, so pass it to other systems as the idempotency key. `attempt` is the number of
-    failed attempts so far.
+    `id` is the same in every attempt, so pass it to other systems as the idempotency key, unless you reuse ids for
+    different work. `attempt` is the number of failed attempts so far.
     """
 
     id: str
@@ -77,12 +78,6 @@ class JobCounts(NamedTuple):
     due: int
     delayed: int
     dead: int
-
-
-class Writes(Protocol):
-    """A `Transaction` or a `SyncTransaction`."""
-
-    def put(self, key: bytes, value: bytes) -> None: ...
 
 
 def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
@@ -121,6 +116,11 @@ class QueueLayout(Generic[T]):
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
         """Return the id and the write of a new job. Raises like `TypedQueue.put`."""
+        job = self.build_job(secrets.token_hex(16), value, delay_s, is_indexed=False)
+        return job.subject, self.queue.write(job)
+
+    def build_job(self, id: str, value: T, delay_s: float, *, is_indexed: bool) -> Job:
+        """Validate the value and the delay, and return the job. Raises like `TypedQueue.put`."""
         if not 0 <= delay_s <= DELAY_MAX_S:
             raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
         data = self._values.encode(self.queue.prefix, value)
@@ -129,9 +129,9 @@ class QueueLayout(Generic[T]):
                 f"this job takes {len(data)} bytes, and the limit is {_VALUE_BYTES_MAX}: store the data in records of "
                 "their own, and give the job their keys"
             )
-        id, now = secrets.token_hex(16), self.queue.clock_ms()
+        now = self.queue.clock_ms()
         due_ms, traceparent = now + math.ceil(delay_s * 1000), self._tracing.traceparent()
-        return id, self.queue.write(Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data)))
+        return Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
 
     @contextmanager
     def naming_rights(self) -> Iterator[None]:
@@ -200,7 +200,29 @@ class TypedQueue(Generic[T]):
         """
         return self._layout.new_job(value, delay_s)[1]
 
-    def within(self, txn: Writes) -> QueueInTransaction[T]:
+    async def put_if_absent(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
+        """Add a job with an id of your choice. Return False, and change nothing, if the id is in use.
+
+        An id has 1 to 200 characters. It is in use while its job is waiting, running or a dead letter, and can be
+        reused afterwards. Raises like `put` and `Client.run_transaction`.
+        """
+        return await self._store.run_transaction(lambda txn: self.within(txn).put_if_absent(id, value, delay_s=delay_s))
+
+    async def replace(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
+        """Atomically `cancel` any job with this id and add a new one. Return True if there was one to cancel.
+
+        The new job starts with no failed attempts, after any running handler of the old one has returned.
+        """
+        return await self._store.run_transaction(lambda txn: self.within(txn).replace(id, value, delay_s=delay_s))
+
+    async def cancel(self, id: str) -> bool:
+        """Delete a job that `put_if_absent` or `replace` added, or its dead letter. Return False if there is none.
+
+        A running handler is not interrupted, but its transaction writes nothing, and it is not retried.
+        """
+        return await self._store.run_transaction(lambda txn: self.within(txn).cancel(id))
+
+    def within(self, txn: Transaction) -> QueueInTransaction[T]:
         """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
         return QueueInTransaction(self._layout, txn)
 
@@ -333,7 +355,7 @@ class TypedQueue(Generic[T]):
 class QueueInTransaction(Generic[T]):
     """A queue as a part of a transaction. `TypedQueue.within` returns one."""
 
-    def __init__(self, layout: QueueLayout[T], txn: Writes) -> None:
+    def __init__(self, layout: QueueLayout[T], txn: Transaction) -> None:
         self._layout = layout
         self._txn = txn
 
@@ -342,3 +364,42 @@ class QueueInTransaction(Generic[T]):
         id, put = self._layout.new_job(value, delay_s)
         self._txn.put(put.key, put.value)
         return id
+
+    async def put_if_absent(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
+        """Add a job at the commit, unless its id is in use. See `TypedQueue.put_if_absent`."""
+        job = self._layout.build_job(id, value, delay_s, is_indexed=True)
+        if await self._find(id):
+            return False
+        self._write(job)
+        return True
+
+    async def replace(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
+        """Add or replace a job at the commit. See `TypedQueue.replace`."""
+        job = self._layout.build_job(id, value, delay_s, is_indexed=True)
+        existed = await self.cancel(id)
+        self._write(job)
+        return existed
+
+    async def cancel(self, id: str) -> bool:
+        """Delete a job at the commit. See `TypedQueue.cancel`."""
+        keys = await self._find(id)
+        for key in (*keys, self._layout.queue.index_key(_KIND, id)):
+            self._txn.delete(key)
+        return bool(keys)
+
+    async def _find(self, id: str) -> list[bytes]:
+        """Return the keys at which this id has a job or a dead letter."""
+        if not isinstance(id, str):
+            raise TypeError(f"id must be text, not {type(id).__name__}")
+        if not 1 <= len(id) <= _ID_CHARS_MAX:
+            raise ValueError(f"id must have 1 to {_ID_CHARS_MAX} characters, not {len(id)}")
+        queue = self._layout.queue
+        keys = [queue.parked_key(_KIND, id)]
+        # An index entry does not prove that the job exists, because workers of 3.0.0 do not delete it.
+        if (entry := await self._txn.get(queue.index_key(_KIND, id))) is not None:
+            keys.append(queue.key(_KIND, id, int(entry.value)))
+        return [record.key for record in await self._txn.get_many(keys) if record is not None]
+
+    def _write(self, job: Job) -> None:
+        for put in self._layout.queue.write_with_index(job):
+            self._txn.put(put.key, put.value)

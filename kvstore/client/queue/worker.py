@@ -340,7 +340,7 @@ class Worker:
         pause_s = queue.pause_s(job.attempt, self._chance.random()) if after_s is None else after_s
         due_ms = queue.clock_ms() + int(pause_s * 1000)
         later = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
-        await run._end((), [queue.write(later)])
+        await run._end((), queue.write_with_index(later))
         return Ending.RETRIED
 
     async def _park(self, run: JobRun, code: str, detail: str) -> Ending:

@@ -219,7 +219,9 @@ def test_a_blocking_collection_outlives_the_thread_of_its_client(tmp_path: Path)
         assert list(watch) == []
 
 
-@pytest.mark.parametrize("name", ["Collection", "TransactionCollection", "CollectionWatch"])
+@pytest.mark.parametrize(
+    "name", ["Collection", "TransactionCollection", "CollectionWatch", "TypedQueue", "QueueInTransaction"]
+)
 def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
     def calls(kind: type) -> dict[str, list[str]]:
         found = inspect.getmembers(kind, inspect.isfunction)

@@ -1,0 +1,166 @@
+"""Job ids chosen by the caller: deduplication, replacement and cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Transaction, TypedJob
+from tests.kvstore.client.queue.test_typed import counts_become, working
+from tests.support.patience import PATIENCE_S
+
+
+async def record_value(txn: Transaction, job: TypedJob[str]) -> None:
+    txn.append("done/", f"{job.id} {job.value} {job.attempt}")
+
+
+async def values_under(store: kvstore.Client, prefix: str) -> list[str]:
+    return [record.text async for record in store.scan(prefix=prefix)]
+
+
+async def test_concurrent_callers_add_one_job_and_finishing_frees_the_id(store: kvstore.Client) -> None:
+    queue = store.queue(b"q/", str)
+    added = await asyncio.gather(*(queue.put_if_absent("a/é", str(number)) for number in range(5)))
+    assert sum(added) == 1
+    async with working(queue, record_value):
+        await counts_become(queue, 0, 0, 0)
+    assert await values_under(store, "done/") == [f"a/é {added.index(True)} 0"]
+    assert await values_under(store, "q/id/") == []
+    assert not await queue.cancel("a/é")
+    assert await queue.put_if_absent("a/é", "again")
+
+
+@pytest.mark.parametrize("action", ["replace", "cancel"])
+@pytest.mark.parametrize("state", ["waiting", "retrying", "dead", "requeued"])
+async def test_a_job_is_found_in_every_state(store: kvstore.Client, state: str, action: str) -> None:
+    async def fail(txn: Transaction, job: TypedJob[str]) -> None:
+        raise kvstore.Again("busy", after_s=3600)
+
+    queue = store.queue(b"q/", str, attempts_max=2 if state == "retrying" else 1)
+    assert not await queue.replace("a", "old")
+    if state != "waiting":
+        async with working(queue, fail):
+            await counts_become(queue, *((0, 1, 0) if state == "retrying" else (0, 0, 1)))
+        assert bool(await values_under(store, "q/id/")) == (state == "retrying")
+    if state == "requeued":
+        assert await queue.retry("a")
+
+    assert not await queue.put_if_absent("a", "duplicate")
+    assert await (queue.replace("a", "new") if action == "replace" else queue.cancel("a"))
+    async with working(queue, record_value):
+        await counts_become(queue, 0, 0, 0)
+    assert await values_under(store, "done/") == (["a new 0"] if action == "replace" else [])
+    assert await values_under(store, "q/id/") == []
+
+
+@pytest.mark.parametrize("action", ["replace", "cancel"])
+@pytest.mark.parametrize("error", [None, kvstore.Again("busy", after_s=0), kvstore.Park("broken", "")])
+async def test_a_superseded_handler_has_no_effect(store: kvstore.Client, error: Exception | None, action: str) -> None:
+    queue, started, resume = store.queue(b"q/", str), asyncio.Event(), asyncio.Event()
+    calls = []
+
+    async def handler(txn: Transaction, job: TypedJob[str]) -> None:
+        calls.append((job.value, resume.is_set()))
+        await record_value(txn, job)
+        started.set()
+        await resume.wait()
+        if job.value == "old" and error is not None:
+            raise error
+
+    await queue.put_if_absent("a", "old")
+    async with working(queue, handler):
+        await asyncio.wait_for(started.wait(), PATIENCE_S)
+        assert not await queue.put_if_absent("a", "duplicate")
+        if action == "replace":
+            assert await queue.replace("a", "new")
+        else:
+            assert await queue.cancel("a")
+            assert await queue.put_if_absent("a", "new")
+        assert await queue.counts() == (1, 0, 0)
+        resume.set()
+        await counts_become(queue, 0, 0, 0)
+    assert calls == [("old", False), ("new", True)]
+    assert await values_under(store, "done/") == ["a new 0"]
+
+
+async def test_cancelling_conflicts_with_a_job_that_finishes_first(store: kvstore.Client) -> None:
+    queue = store.queue(b"q/", str)
+
+    async def cancel_too_late() -> None:
+        async with store.transaction() as txn:
+            assert await queue.within(txn).cancel("a")
+            async with working(queue, record_value):
+                await counts_become(queue, 0, 0, 0)
+
+    await queue.put_if_absent("a", "old")
+    with pytest.raises(kvstore.Conflict):
+        await cancel_too_late()
+
+
+async def test_a_handler_can_reschedule_its_own_id(store: kvstore.Client) -> None:
+    queue = store.queue(b"q/", int, attempts_max=1)
+
+    async def repeat(txn: Transaction, job: TypedJob[int]) -> None:
+        assert not await queue.within(txn).replace(job.id, job.value - 1, delay_s=0 if job.value else 3600)
+
+    await queue.put_if_absent("a", 3)
+    async with working(queue, repeat):
+        await counts_become(queue, 0, 1, 0)
+    assert await queue.cancel("a")
+    assert await queue.counts() == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("id", "value", "error"),
+    [("", "", ValueError), ("x" * 201, "", ValueError), (b"a", "", TypeError), ("a", 1, TypeError)],
+)
+async def test_invalid_arguments_change_nothing(
+    store: kvstore.Client, id: Any, value: Any, error: type[Exception]
+) -> None:
+    queue = store.queue(b"q/", str)
+    await queue.put_if_absent("a", "old")
+    async with store.transaction() as txn:
+        with pytest.raises(error):
+            await queue.within(txn).replace(id, value)
+    assert txn.result is None
+
+
+def test_the_blocking_client_supports_ids(tmp_path: Path) -> None:
+    with kvstore.open_embedded_sync(tmp_path) as kv:
+        queue = kv.queue("jobs", str)
+        assert queue.put_if_absent("a", "old")
+        assert queue.replace("a", "new", delay_s=3600)
+        with kv.transaction() as txn:
+            jobs = queue.within(txn)
+            assert jobs.cancel("a")
+            assert jobs.put_if_absent("b", "old", delay_s=3600)
+            assert not jobs.put_if_absent("b", "duplicate")
+            assert jobs.replace("b", "new")
+            assert queue.counts() == (0, 1, 0)
+        assert queue.counts() == (1, 0, 0)
+        assert queue.cancel("b")
+        assert list(kv.scan(prefix="_queue/")) == []
+
+
+async def test_a_job_queued_by_3_0_0_still_runs(store: kvstore.Client) -> None:
+    id = "f" * 32
+    await store.put(
+        f"_queue/jobs/job/{zlib.crc32(id.encode()) % 16:02}/0000000000000001/job/{id}",
+        f'{{"v":1,"kind":"job","subject":"{id}","due_ms":1,"created_ms":1,"value":"old"}}',
+    )
+    queue = store.queue("jobs", str)
+    async with working(queue, record_value):
+        await counts_become(queue, 0, 0, 0)
+    assert await values_under(store, "done/") == [f"{id} old 0"]
+
+
+async def test_an_index_entry_left_by_a_3_0_0_worker_does_not_block_the_id(store: kvstore.Client) -> None:
+    queue = store.queue(b"q/", str)
+    await queue.put_if_absent("a", "old")
+    await store.delete_prefix("q/job/")
+    assert await queue.put_if_absent("a", "new")
