@@ -25,13 +25,19 @@ from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import escaped
 from services.contracts.states import OrderState
+from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
+from services.orders.payments.payment_jobs import PROVIDER_MISSING
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_of, on_hand_key
+from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
+from services.shared.work.jobs import queue_of
+from services.shared.work.worker import Worker
 from tests.compatibility.archive import RELEASES, Facts, unpack
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.imports import ROOT
+from tests.support.shop.job_runs import run_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import compare_erased, problem
 from tests.support.stores import embedded_store
@@ -180,6 +186,21 @@ def _below(base: type[msgspec.Struct]) -> Iterator[type[msgspec.Struct]]:
     for one in base.__subclasses__():
         yield one
         yield from _below(one)
+
+
+async def test_the_jobs_queued_by_3_0_0_still_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, key in unpack(RELEASES / "3.0.0.zip", tmp_path).secrets.items():
+        monkeypatch.setenv(name, key)
+    queue = queue_of(Service.ORDERS)
+    async with embedded_store(tmp_path / "store") as store:
+        records = [record async for record in store.scan(prefix=b"orders/job/")]
+        assert records
+        await MIGRATIONS.run(store)
+        worker = Worker(store, queue, OrderJobs(store).handlers)
+        for record in records:
+            run = run_of(store, Service.ORDERS, record)
+            # Jobs that need the payment provider get as far as looking for it.
+            assert (await worker.attempt(run))[1] in ("", PROVIDER_MISSING), run.job
 
 
 async def _has_all_data(paid: PaidShop, facts: Facts, *, has_old_names: bool) -> None:
