@@ -47,14 +47,14 @@ from services.orders.records.products import Adjustment, decode_item, decode_pro
 from services.orders.records.settings import IDENTITY_KEY, StoredShop, StoredText, texts_of
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog
+from services.shared.store.audit_log import OPERATOR, AuditLog
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_values
 from services.users.accounts.accounts import account_absent, account_puts
 from services.users.accounts.address_list import new_address
-from services.users.audit_log import OPERATOR, Action
+from services.users.audit_log import Action
 from services.users.authentication.passwords import Passwords, check_length
 from services.users.email_index import email_key, find_account
 from services.users.public_events import of_address

@@ -34,6 +34,7 @@ ALL_SESSIONS_ENDED: Final = "session.all_ended"
 EMAIL_SURGE: Final = "email.surge"
 
 ORDER_PLACED: Final = "order.placed"
+ORDER_CONFIRMED: Final = "order.confirmed"
 NOTE_ADDED: Final = "order.note_added"
 STOCK_CHANGED: Final = "stock.changed"
 PRODUCT_CREATED: Final = "product.created"
@@ -116,6 +117,7 @@ _ORDER: Final = (("order_id", int), _USER, _METADATA)
 _NUMBER: Final = ("number", int)
 _LINES: Final = ("lines", list[LineItem])
 _MONEY: Final = (("amount", int), ("currency", str))
+_SALE: Final = (("total", int, UNSET), ("currency", str, UNSET), ("is_guest", bool, UNSET))  # 3.0.0 did not write these
 _FIGURES: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
 _CAUSES: Final = (("order_id", int, UNSET), ("adjustment_id", int, UNSET))
 _REMARKS: Final = (
@@ -147,6 +149,7 @@ USER_TYPES: Final = _by_type(
 ORDER_TYPES: Final = _by_type(
     ([ORDER_PLACED], _data("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),
     (_types_of(ORDER, *_REMARKS), _data("OrderData", _ORDER)),
+    ([ORDER_CONFIRMED], _data("ConfirmedData", [*_ORDER, *_SALE])),
     (["order.lines_cancelled", "order.lines_lost"], _data("LinesData", [*_ORDER, _LINES])),
     ([f"order.dispute_{news}" for news in ("opened", "won", "lost")], _data("DisputeData", [*_ORDER, ("amount", int)])),
     ([NOTE_ADDED], _data("NoteData", [*_ORDER, _NUMBER])),

@@ -22,6 +22,7 @@ from services.shared.command_line import (
     metrics_options,
     serve,
     serving_options,
+    subscription_options,
     webhook_network_option,
 )
 from services.shared.emails.options import email_options, open_email
@@ -190,3 +191,15 @@ def rotate_master_key(endpoints: str) -> None:
     from services.shared.customer_keys import rotate_master_key as rotate
 
     print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))
+
+
+@main.command()
+@endpoints_option("orders")
+@subscription_options
+def subscribe(**options: Any) -> None:
+    """Let the service NAME read this service's events. Repeating the command changes nothing."""
+    from services.contracts.events import ORDER_TYPES
+    from services.orders.migrations import MIGRATIONS
+    from services.shared.subscribe import ensure_subscription
+
+    print_done(ensure_subscription(MIGRATIONS, ORDER_TYPES, **options))

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable
 from ipaddress import ip_network
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -149,6 +150,17 @@ def webhook_network_option(command: F) -> F:
         help="An internal address or network to which subscriptions may send webhooks, such as 10.1.0.0/16. May be"
         " repeated. Without it, webhooks go only to public addresses.",
     )(command)
+
+
+def subscription_options(command: F) -> F:
+    for option in (
+        click.argument("name"),
+        click.option("--rotate", is_flag=True, help="Issue a new token, and revoke the old one immediately."),
+        click.option("--type", "types", multiple=True, help="An event type. May be repeated. Default: all."),
+        click.option("--token-file", required=True, type=click.Path(path_type=Path), help="Where the token is kept."),
+    ):
+        command = option(command)
+    return command
 
 
 def cors_option(command: F) -> F:

@@ -9,13 +9,11 @@ Attempts that a throttle refused have no entries. Otherwise an attacker could ma
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
 
 from msgspec import Struct
 
 from services.shared.api.audit_api import AuditEntryBody, AuditPages, AuditQuery
 from services.shared.api.paging import Page, PageQuery
-from services.shared.store.audit_log import Origin
 from services.shared.store.ids import Timestamp
 
 
@@ -47,9 +45,6 @@ class Action(StrEnum):
     KEYS_ROTATED = "signing_keys_rotated"
     EXPORTED = "exported"
     ERASED = "erased"
-
-
-OPERATOR: Final = Origin("", "python -m services", "")
 
 
 class ActivityBody(Struct, frozen=True):

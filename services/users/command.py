@@ -21,6 +21,7 @@ from services.shared.command_line import (
     endpoints_option,
     serve,
     serving_options,
+    subscription_options,
     webhook_network_option,
 )
 from services.shared.emails.mailers import EMAIL_DIRECTORY
@@ -236,3 +237,15 @@ def rotate_master_key(endpoints: str) -> None:
     from services.users.migrations import MIGRATIONS
 
     print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))
+
+
+@main.command()
+@endpoints_option("users", Service.USERS)
+@subscription_options
+def subscribe(**options: Any) -> None:
+    """Let the service NAME read this service's events. Repeating the command changes nothing."""
+    from services.contracts.events import USER_TYPES
+    from services.shared.subscribe import ensure_subscription
+    from services.users.migrations import MIGRATIONS
+
+    print_done(ensure_subscription(MIGRATIONS, USER_TYPES, **options))

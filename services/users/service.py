@@ -19,7 +19,7 @@ from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
 from services.shared.http.limits import Allowance
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog
+from services.shared.store.audit_log import OPERATOR, AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import write
@@ -29,7 +29,7 @@ from services.users.accounts.accounts import Accounts
 from services.users.accounts.address_list import PostalAddresses
 from services.users.accounts.administration import Administration
 from services.users.accounts.recovery import Recovery
-from services.users.audit_log import OPERATOR, Action
+from services.users.audit_log import Action
 from services.users.authentication.credentials import Credentials
 from services.users.authentication.passwords import Passwords
 from services.users.authentication.second_factor import SecondFactors

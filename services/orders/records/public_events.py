@@ -15,6 +15,7 @@ from msgspec import Struct, ValidationError, convert
 
 import kvstore
 from services.contracts import events
+from services.contracts.orders import is_guest
 from services.orders.records.orders import Grant, Order, Part, Payment, Refund
 from services.orders.records.products import Product
 from services.shared.events.log import EventLog, Happened
@@ -63,7 +64,9 @@ def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) ->
     data = {"order_id": order.id, "user_id": order.user_id, **more}
     if order.metadata:
         data["metadata"] = order.metadata
-    if isinstance(part, Payment):
+    if type_ == events.ORDER_CONFIRMED:
+        data |= {"total": order.total, "currency": order.currency, "is_guest": is_guest(order.user_id)}
+    elif isinstance(part, Payment):
         data |= {"attempt": part.attempt, "amount": part.amount, "captured": part.captured, "currency": part.currency}
     elif isinstance(part, Grant | Refund):
         data |= {"number": part.number, "amount": part.amount, "currency": part.currency}
@@ -151,7 +154,7 @@ def _expand(stored: Happened) -> Iterator[Happened]:
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
     yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
     if not total:  # an order that costs nothing is confirmed at once, and its stock is allocated
-        yield "order.confirmed", subject, ids
+        yield events.ORDER_CONFIRMED, subject, {**ids, "total": 0, "currency": currency, "is_guest": is_guest(user_id)}
     uncounted = set(data.get("uncounted", ()))
     for sku, quantity in quantities.items():
         if sku not in uncounted:

@@ -1,4 +1,4 @@
-"""Subscriptions: admins make one for each third-party service.
+"""Subscriptions: an admin or the `subscribe` command creates one for each third-party service.
 
 A subscription has two secrets. Its *token* lets the third-party service read events, and nothing else. The store has
 only a hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are
@@ -16,6 +16,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Annotated, Final
 
+import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 from yarl import URL
@@ -42,11 +43,11 @@ from services.shared.events.sending import why_refused
 from services.shared.events.signatures import new_secret
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import Change
+from services.shared.store.audit_log import OPERATOR, AuditLog, Change
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import body_of, encode, record_of
+from services.shared.store.records import body_of, encode, record_of, write
 from services.shared.store.sealing import DAMAGED
 from services.shared.work import jobs
 
@@ -191,8 +192,7 @@ class Subscriptions:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self._store.range(every.start, every.end, keys_only=True)
-            if len(found.records) >= SUBSCRIPTIONS_MAX:
-                raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
+            _check_room(found)
             grant = self._grant(command)
             blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, grant.at_ms, "", "")
             made, shown = _with_new_secrets(replace(blank, url_grant=grant if given.url else None, secret_grant=grant))
@@ -202,13 +202,43 @@ class Subscriptions:
             )
             progress = Progress(end_of_revision(found.revision))
             return Attempt(
-                Response(201, shown, f"/v1/subscriptions/{made.id}", is_personal=True),
+                Response(201, encode(shown), f"/v1/subscriptions/{made.id}", is_personal=True),
                 [has_room, kvstore.absent(keys.subscription)],
                 [await self._put(made), kvstore.Put(keys.progress, encode(progress))],
                 change=Change(after=_recorded(made)),
             )
 
         return await command.run(self._store, prepare)
+
+    async def provision(self, name: str, types: tuple[str, ...], token: str, *, rotate: bool) -> str:
+        """Ensure that a subscription exists which depends on no admin, and return its token. `token` is the result of
+        an earlier call, or empty. Without `rotate`, a mismatch raises ValueError, so that repeating a deployment cannot
+        undo a revocation. Raises `Problem` as `create` does."""
+        self._check(msgspec.convert({"name": name, "types": types}, SubscriptionInput))
+
+        async def ensure(txn: kvstore.Transaction) -> str:
+            stored = await txn.range(prefix=subscriptions_of(self._service))
+            old = next((existing for existing in subscriptions_in(stored) if existing.name == name), None)
+            if old and not rotate and old.token_hash == _hash(token) and set(old.types) == set(types):
+                return token
+            if old and old.url:
+                raise ValueError(f"{name!r} has a webhook, so only an admin can change it. Choose another name")
+            if (old or token) and not rotate:
+                raise ValueError(
+                    f"The token of {name!r} is missing, revoked or for other types. Use --rotate to renew it"
+                )
+            if old is None:
+                _check_room(stored)
+            base = old or Subscription(self._ids.next(), name, "", types, self._delivery.clock_ms(), "", "")
+            new, shown = _with_new_secrets(replace(base, types=types, secret_grant=None, old_until_ms=0))
+            action = "rotate_subscription" if old else "create_subscription"
+            audit, details = AuditLog(self._store, self._service), {"name": name, "types": ",".join(types)}
+            entry = await audit.puts(action, OPERATOR, 0, details, target=f"subscriptions/{new.id}")
+            write(txn, [await self._put(new), *entry])
+            txn.put(SubscriberKeys(self._service, new.id).progress, encode(Progress()))
+            return shown.token
+
+        return await self._store.run_transaction(ensure)
 
     async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Response:
         """Change a subscription. If it gets its first URL, its webhooks begin with the next event. Raises `Problem`
@@ -242,7 +272,7 @@ class Subscriptions:
             old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._grant(command))
             new, shown = _with_new_secrets(old)
             put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
-            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
+            return Attempt(Response(200, encode(shown), is_personal=True), [stored.unchanged], [put], change=change)
 
         return await self._run(command, number, attempt)
 
@@ -342,11 +372,16 @@ class Subscriptions:
             raise field_problem("/types", "unknown_type", why)
 
 
-def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, bytes]:
+def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, SubscriptionSecretsBody]:
     """Return the subscription with a new token and a new secret, and the body that shows them."""
     token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
-    shown = encode(SubscriptionSecretsBody(subscription.id, token, secret))
+    shown = SubscriptionSecretsBody(subscription.id, token, secret)
     return replace(subscription, secret=secret, token_hash=_hash(token)), shown
+
+
+def _check_room(subscriptions: kvstore.RangeResult) -> None:
+    if len(subscriptions.records) >= SUBSCRIPTIONS_MAX:
+        raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
 
 
 def _check_webhooks(subscription: Subscription) -> None:

@@ -70,6 +70,9 @@ class Origin(Struct, frozen=True):
     request_id: str
 
 
+OPERATOR: Final = Origin("", "python -m services", "")
+
+
 class AuditEntry(Struct, frozen=True, tag_field="v", tag=1, omit_defaults=True):
     """User `actor` did something. `subject` is the user whom it is about, or 0. For the work of staff, `target` names
     the thing in the request's path, and `before` and `after` have the fields that changed. `origin_hash` is the

@@ -20,12 +20,12 @@ from services.shared.auth.tokens import Caller, Role
 from services.shared.events.records import suspend_subscriptions
 from services.shared.language import shop_language
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.audit_log import OPERATOR, AuditLog, Origin
 from services.shared.store.ids import Ids
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import record_of, write
-from services.users.audit_log import OPERATOR, Action
+from services.users.audit_log import Action
 from services.users.authentication.credentials import (
     AccountSnapshot,
     Checked,

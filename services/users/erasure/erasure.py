@@ -46,13 +46,13 @@ from services.shared.api.audit_api import AuditPages
 from services.shared.api.paging import PageQuery
 from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog, Change, Origin, StaffRequest
+from services.shared.store.audit_log import OPERATOR, AuditLog, Change, Origin, StaffRequest
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
 from services.shared.store.records import body_of, write
 from services.shared.work import jobs
-from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activity
+from services.users.audit_log import Action, ActivityBody, read_activity
 from services.users.authentication.credentials import Credentials, read_user, wrong_password
 from services.users.authentication.sessions import Sessions, check_session
 from services.users.credit import CreditLedger

@@ -35,14 +35,14 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Allowance
-from services.shared.store.audit_log import AuditLog
+from services.shared.store.audit_log import OPERATOR, AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
 from services.shared.telemetry.logs import AccessLog
 from services.users.accounts.accounts import move_role
 from services.users.app import create_app as create_users
-from services.users.audit_log import OPERATOR, Action
+from services.users.audit_log import Action
 from services.users.authentication.credentials import read_user, write_user
 from services.users.authentication.passwords import Passwords
 from services.users.authentication.signing_keys import SigningKey, SigningKeys
