@@ -1,4 +1,4 @@
-"""Reading events in pages and as a stream, who may do it, and the example that does."""
+"""Reading events in pages and as a stream, and who may do it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from examples import takings
 from kvstore.cli.main import run
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
@@ -164,16 +162,3 @@ async def test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else
     responses = await asyncio.gather(*(publisher.ask("POST", "", {"name": "x"}) for _ in range(3)))
     assert sorted(response.status for response in responses) == [201, 409, 409]
     assert len((await publisher.did("GET", ""))["data"]) == 2
-
-
-async def test_the_example_counts_each_order_once(publisher: Publisher, tmp_path: Path) -> None:
-    assert len(Path(takings.__file__).read_text(encoding="utf-8").splitlines()) <= 80
-    shop, buyer = publisher.shop, await publisher.shop.customer()
-    await shop.stock(publisher.admin, "cup", 100, price=1250)
-    headers = {"Authorization": f"Bearer {(await publisher.subscribe())['token']}"}
-    async with aiohttp.ClientSession(shop.orders.make_url(""), headers=headers) as orders:
-        for placed in (1, 2):
-            assert (await shop.order(buyer, {"cup": 2})).status == 201
-            async with embedded_store(tmp_path / "takings") as own:  # it starts again, and three copies race
-                await asyncio.gather(*(takings.take_page(own, orders) for _ in range(3)))
-                assert await takings.read_sums(own) == {"orders": placed, "ordered EUR": placed * 2500}

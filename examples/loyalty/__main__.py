@@ -1,0 +1,44 @@
+"""Runs one copy of the service. All state is in the store, so a copy can be killed at any time."""
+
+import asyncio
+import os
+from contextlib import suppress
+
+from aiohttp import web
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+import kvstore
+
+from .app import Loyalty
+from .shop import follow
+
+
+async def main() -> None:
+    users_url = os.environ.get("USERS_URL", "http://127.0.0.1:8001")
+    orders_url = os.environ.get("ORDERS_URL", "http://127.0.0.1:8002")
+    users_token, orders_token = os.environ["USERS_TOKEN"], os.environ["ORDERS_TOKEN"]
+    async with kvstore.connect() as kv:  # reads KVSTORE_URL
+        if os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT"):
+            provider = TracerProvider(resource=Resource.create({"service.name": "loyalty"}))
+            provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+            trace.set_tracer_provider(provider)
+            kvstore.instrument(kv)
+        loyalty = Loyalty(kv, users_url)
+        runner = web.AppRunner(loyalty.app)
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, "127.0.0.1", int(os.environ.get("PORT", "8010"))).start()
+            async with asyncio.TaskGroup() as tasks:  # if a follower fails, the process exits
+                tasks.create_task(follow(kv, ("loyalty", "users-cursor"), users_url, users_token, loyalty.on_event))
+                tasks.create_task(follow(kv, ("loyalty", "orders-cursor"), orders_url, orders_token, loyalty.on_event))
+        finally:
+            await runner.cleanup()
+
+
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt):
+        asyncio.run(main())

@@ -1,0 +1,86 @@
+"""Customers earn one point per euro, and redeem their points over HTTP."""
+
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from opentelemetry import propagate, trace
+
+import kvstore
+
+from .shop import Event, Sessions, is_transient, tracer
+
+
+class Redemption(msgspec.Struct):
+    points: Annotated[int, msgspec.Meta(gt=0)]
+
+
+class Loyalty:
+    def __init__(self, kv: kvstore.Client, users_url: str) -> None:
+        self.kv = kv
+        self.sessions = Sessions(kv, "loyalty", users_url)
+        self.balances = kv.collection(("loyalty", "balances"), int)  # by user id
+        self.erased = kv.collection(("loyalty", "erased"), bool)  # by user id
+        self.rewarded = kv.collection(("loyalty", "rewarded"), bool)  # by order id: an order can be confirmed twice
+        self.redemptions = kv.collection(("loyalty", "redemptions"), int)  # by user id and idempotency key
+        self.app = web.Application(middlewares=[trace_and_report_outages])
+        self.app.router.add_get("/points", self.show_balance)
+        self.app.router.add_post("/redemptions", self.redeem)
+        self.app.router.add_get("/readyz", self.check_ready)
+
+    async def on_event(self, txn: kvstore.Transaction, event: Event) -> None:
+        await self.sessions.on_event(txn, event)
+        match event["type"], event["data"]:
+            case "order.confirmed", {"currency": "EUR", "is_guest": False, "user_id": user_id, **order}:
+                if await self.rewarded.within(txn).get(order["order_id"]) or await self.erased.within(txn).get(user_id):
+                    return
+                self.rewarded.within(txn).put(order["order_id"], True)
+                self.balances.within(txn).add(user_id, order["total"] // 100)
+            case "account.erased", {"user_id": user_id}:
+                self.balances.within(txn).delete(user_id)
+                self.erased.within(txn).put(user_id, True)  # events of their orders may still arrive
+
+    async def show_balance(self, request: web.Request) -> web.Response:
+        user_id = await self.sessions.authenticate(request)
+        return web.json_response({"points": await self.balances.get(user_id, default=0)})
+
+    async def redeem(self, request: web.Request) -> web.Response:
+        user_id = await self.sessions.authenticate(request)
+        key = request.headers.get("Idempotency-Key", "")
+        if not (key.isascii() and 0 < len(key) <= 255):
+            raise web.HTTPBadRequest(text="Send an Idempotency-Key of 1 to 255 ASCII characters")
+        try:
+            points = msgspec.json.decode(await request.read(), type=Redemption).points
+        except msgspec.DecodeError as error:
+            raise web.HTTPBadRequest(text=str(error)) from error
+
+        async def spend(txn: kvstore.Transaction) -> None:
+            earlier = await self.redemptions.within(txn).get((user_id, key))
+            if earlier == points:
+                return
+            if earlier is not None:
+                raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used for another amount")
+            balance = await self.balances.within(txn).get(user_id, default=0)
+            if balance < points:
+                raise web.HTTPConflict(text="You do not have enough points")
+            self.balances.within(txn).put(user_id, balance - points)
+            self.redemptions.within(txn).put((user_id, key), points, ttl=24 * 3600)
+
+        await self.kv.run_transaction(spend)
+        return web.json_response({"redeemed": points}, status=201)
+
+    async def check_ready(self, request: web.Request) -> web.Response:
+        await self.balances.get(0, timeout=1)  # any read needs a quorum
+        return web.Response(text="ready\n")
+
+
+@web.middleware
+async def trace_and_report_outages(request: web.Request, handler: Handler) -> web.StreamResponse:
+    with tracer.start_as_current_span(request.method, propagate.extract(request.headers), trace.SpanKind.SERVER):
+        try:
+            return await handler(request)
+        except Exception as error:
+            if is_transient(error):
+                raise web.HTTPServiceUnavailable(headers={"Retry-After": "1"}) from error
+            raise

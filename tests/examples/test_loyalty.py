@@ -1,0 +1,126 @@
+"""The loyalty service on an embedded store, without a shop. Copy these tests along with the example."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import aiohttp
+import jwt
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer, TestClient, TestServer
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+import kvstore
+from examples.loyalty.app import Loyalty
+from examples.loyalty.shop import Event, follow
+
+Http = TestClient[web.Request, web.Application]
+KEY = Ed25519PrivateKey.generate()
+ORDER = {"order_id": 1, "user_id": 7, "total": 2599, "currency": "EUR", "is_guest": False}
+
+
+@pytest.fixture
+async def loyalty(tmp_path: Path) -> AsyncIterator[Loyalty]:
+    async with kvstore.open_embedded(tmp_path / "store") as kv:
+        service = Loyalty(kv, "http://users.invalid")
+        service.sessions.keys = Mock(get_signing_key_from_jwt=lambda token: KEY.public_key())
+        yield service
+
+
+@pytest.fixture
+async def http(loyalty: Loyalty) -> AsyncIterator[Http]:
+    async with TestClient(TestServer(loyalty.app), headers=bearer()) as client:
+        yield client
+
+
+def bearer(key: Ed25519PrivateKey = KEY, **changes: Any) -> dict[str, str]:
+    claims = {"iss": "users", "aud": "services", "sub": "7", "sid": "laptop", "exp": time.time() + 600}
+    return {"Authorization": f"Bearer {jwt.encode(claims | changes, key, 'EdDSA')}"}
+
+
+async def deliver(loyalty: Loyalty, event_type: str, data: dict[str, Any]) -> None:
+    await loyalty.kv.run_transaction(lambda txn: loyalty.on_event(txn, {"type": event_type, "data": data}))
+
+
+async def redeem(http: Http, key: str, points: object, user_id: str = "7") -> int:
+    headers = {"Idempotency-Key": key, **bearer(sub=user_id)}
+    return (await http.post("/redemptions", json={"points": points}, headers=headers)).status
+
+
+async def test_an_order_confirmed_twice_earns_points_once(loyalty: Loyalty, http: Http) -> None:
+    for order_id in (1, 2, 1):
+        await deliver(loyalty, "order.confirmed", ORDER | {"order_id": order_id})
+    assert await (await http.get("/points")).json() == {"points": 50}
+
+
+async def test_guests_other_currencies_and_old_events_earn_nothing(loyalty: Loyalty) -> None:
+    for order in (ORDER | {"is_guest": True}, ORDER | {"currency": "JPY"}, {"order_id": 1, "user_id": 7}):
+        await deliver(loyalty, "order.confirmed", order)
+    assert await loyalty.balances.get(7) is None
+
+
+async def test_a_late_order_does_not_recreate_an_erased_balance(loyalty: Loyalty) -> None:
+    await deliver(loyalty, "order.confirmed", ORDER)
+    await deliver(loyalty, "account.erased", {"user_id": 7})
+    await deliver(loyalty, "order.confirmed", ORDER | {"order_id": 2})
+    assert await loyalty.balances.get(7) is None
+
+
+async def test_redemptions_are_idempotent_and_never_overdraw(loyalty: Loyalty, http: Http) -> None:
+    await loyalty.balances.put(7, 25)
+    assert await asyncio.gather(*(redeem(http, "a", 10) for _ in range(3))) == [201] * 3
+    assert await redeem(http, "a", 11) == 422
+    assert await redeem(http, "a", 10, user_id="8") == 409
+    assert sorted(await asyncio.gather(*(redeem(http, key, 10) for key in "bcd"))) == [201, 409, 409]
+    for key, points in (("", 1), ("x" * 256, 1), ("e", -1), ("e", "1")):
+        assert await redeem(http, key, points) == 400
+    assert await loyalty.balances.get(7) == 5
+
+
+async def test_invalid_and_revoked_tokens_are_rejected(loyalty: Loyalty, http: Http) -> None:
+    await deliver(loyalty, "session.ended", {"user_id": 7, "session_id": "phone"})
+    forged = bearer(Ed25519PrivateKey.generate())
+    for headers in (forged, bearer(sid="phone"), bearer(exp=1), bearer(aud="users"), {"Authorization": ""}):
+        assert (await http.get("/points", headers=headers)).status == 401
+    assert (await http.get("/points")).status == 200
+
+
+async def test_outages_return_503(loyalty: Loyalty, http: Http) -> None:
+    assert (await http.get("/readyz")).status == 200
+    with patch.object(loyalty.kv, "get", side_effect=kvstore.Unavailable("no leader")):
+        assert (await http.get("/readyz")).status == 503
+    for error in (kvstore.OutcomeUnknown("no response"), kvstore.Conflict("busy")):
+        with patch.object(loyalty.kv, "run_transaction", side_effect=error):
+            assert await redeem(http, "a", 1) == 503
+    with patch.object(loyalty.sessions.keys, "get_signing_key_from_jwt", side_effect=jwt.PyJWKClientConnectionError):
+        assert (await http.get("/points")).status == 503
+
+
+async def test_racing_followers_apply_events_once_and_stop_at_an_expired_cursor(loyalty: Loyalty) -> None:
+    events = [{"id": name, "type": "order.confirmed"} for name in "abc"]
+    outages, both_asked = [503, 429], asyncio.Barrier(2)
+    handled = loyalty.kv.collection("handled", str)
+
+    async def serve_events(request: web.BaseRequest) -> web.Response:
+        if outages:
+            return web.Response(status=outages.pop())
+        if "starting_after" in request.query:
+            return web.Response(status=410)
+        await both_asked.wait()
+        return web.json_response({"data": events, "next_cursor": "d", "has_more": True})
+
+    async def handle(txn: kvstore.Transaction, event: Event) -> None:
+        handled.within(txn).append(event["id"])
+
+    async def run_follower(url: str) -> None:
+        with pytest.raises(aiohttp.ClientResponseError, match=r"^410"):
+            await follow(loyalty.kv, ("cursor",), url, "token", handle)
+
+    async with RawTestServer(serve_events) as shop:
+        await asyncio.gather(*(run_follower(str(shop.make_url(""))) for _ in range(2)))
+    assert [item.value async for item in handled.scan()] == ["a", "b", "c"]
+    assert (await loyalty.kv.get(("cursor",), "")).text == "d"

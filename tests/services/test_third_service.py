@@ -1,0 +1,106 @@
+"""Processes of examples/loyalty, with their own cluster and access key, against the real shop."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+
+import kvstore
+from services.shared.store.owners import Service
+from tests.services.pages.test_traces import Collector, collector, record  # noqa: F401  # fixtures
+from tests.services.shared.events.test_provisioning import provision
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import Cluster, free_ports, until
+from tests.support.rig.process import Process, python
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Person
+
+ORDERS_EACH = 12
+SECRET = "a-secret-that-only-this-test-has"
+
+
+async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_trace(
+    collector: Collector,  # noqa: F811
+    store: kvstore.Client,
+    tmp_path: Path,
+) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = await stack.enter_async_context(Cluster(tmp_path, nodes=3))
+        kv = await stack.enter_async_context(cluster.client())
+        await kv.access_add("anybody", admin=True)
+        await kv.access_add("loyalty", secret=SECRET, read=[("loyalty",)], write=[("loyalty",)])
+        paid = await stack.enter_async_context(PaidShop(store, tmp_path, with_users=True))
+        shop, ports = paid.shop, free_ports(2)
+        environment = {
+            "KVSTORE_URL": f"kvstore://loyalty:{SECRET}@{cluster.endpoints}",
+            "USERS_URL": str(shop.users.make_url("")),
+            "ORDERS_URL": str(shop.orders.make_url("")),
+            "USERS_TOKEN": await provision(store, Service.USERS),
+            "ORDERS_TOKEN": await provision(store, Service.ORDERS),
+        }
+        copies = [
+            Process(tmp_path / f"{port}.log", python("examples.loyalty"), environment=environment | {"PORT": str(port)})
+            for port in ports
+        ]
+        for copy, port in zip(copies, ports, strict=True):
+            await asyncio.to_thread(stack.enter_context(copy).wait_for_port, port)
+        await shop.stock(paid.staff, "cup", 1000, price=1000)
+        customers = {quantity: await shop.register() for quantity in (1, 2, 3)}
+        balances = kv.collection(("loyalty", "balances"), int)
+
+        async def redeem(customer: Person, key: str) -> bool:
+            """Send the same redemption to both copies, and return whether either accepted it."""
+            send = partial(paid.session.post, json={"points": 3}, headers=customer.once(key))
+            statuses = set()
+            for port in ports:
+                try:
+                    async with send(f"http://127.0.0.1:{port}/redemptions") as response:
+                        statuses.add(response.status)
+                except aiohttp.ClientError:
+                    assert port == ports[0], "only the first copy is killed"
+            assert statuses <= {201, 409, 503}
+            return 201 in statuses
+
+        async def buy_and_redeem(quantity: int, customer: Person) -> None:
+            order = {"lines": [{"sku": "cup", "quantity": quantity}], "payment": {"token": "tok_ok"}}
+            for number in range(ORDERS_EACH):
+                await paid.did(customer, "/v1/orders?wait=10", order)
+                await until(partial(redeem, customer, str(number)), PATIENCE_S, "a redemption")
+
+        async def has_rewarded(count: int) -> bool:
+            return (await kv.range(prefix=("loyalty", "rewarded"), count_only=True)).count >= count
+
+        async with asyncio.TaskGroup() as tasks:
+            for quantity, customer in customers.items():
+                tasks.create_task(buy_and_redeem(quantity, customer))
+            await until(partial(has_rewarded, 4), PATIENCE_S, "points before the kills")
+            cluster.kill(await cluster.leader())
+            await until(partial(has_rewarded, 12), PATIENCE_S, "points under the new leader")
+            copies[0].check()
+            copies[0].kill()
+            assert not await has_rewarded(3 * ORDERS_EACH), "the kills must interrupt the work"
+        await until(partial(has_rewarded, 3 * ORDERS_EACH), PATIENCE_S, "all points")
+        for quantity, customer in customers.items():
+            assert await balances.get(customer.id) == ORDERS_EACH * (10 * quantity - 3)
+
+        async def trace_reaches_the_points() -> bool:
+            traces = {span.trace_id for span in collector.spans if span.name == "order.confirmed"}
+            paths = (path for trace_id in traces for path in collector.paths(trace_id))
+            return any(
+                path.startswith("POST /v1/orders >") and path.endswith("> order.confirmed > Txn") for path in paths
+            )
+
+        await until(trace_reaches_the_points, PATIENCE_S, "a trace from the order to the points")
+
+        async def responds(path: str, status: int) -> bool:
+            async with paid.session.get(f"http://127.0.0.1:{ports[1]}{path}", headers=customers[1].headers) as response:
+                return response.status == status
+
+        assert await responds("/points", 200)
+        assert (await shop.users.delete("/v1/sessions/current", headers=customers[1].at_users)).status == 204
+        await until(partial(responds, "/points", 401), PATIENCE_S, "the revocation")
+        await kv.close()
+        cluster.kill_all()
+        assert await responds("/readyz", 503)
