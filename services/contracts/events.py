@@ -23,6 +23,7 @@ ACCOUNT_UPDATED: Final = "account.updated"
 ACCOUNT_ERASED: Final = "account.erased"
 GUEST_ERASED: Final = "guest.erased"
 CONTACT_ERASED: Final = "contact.erased"
+CONTACT_CORRECTED: Final = "contact.corrected"
 ROLE_CHANGED: Final = "account.role_changed"
 ACCOUNT_BLOCKED: Final = "account.blocked"
 ACCOUNT_UNBLOCKED: Final = "account.unblocked"
@@ -97,6 +98,13 @@ class GuestErased(Struct, frozen=True):
     addresses_until_ms: _Moment
 
 
+class ContactCorrected(Struct, frozen=True):
+    """The data of `contact.corrected`: any email address that this order had before `corrected_ms` is wrong."""
+
+    order_id: Id
+    corrected_ms: _Moment
+
+
 class ContactErased(Struct, frozen=True):
     """The data of `contact.erased`: this order has lost its contact in an erasure, and must never show it again."""
 
@@ -144,6 +152,7 @@ USER_TYPES: Final = _by_type(
     ([ACCOUNT_ERASED], AccountErased),
     ([GUEST_ERASED], GuestErased),
     ([CONTACT_ERASED], ContactErased),
+    ([CONTACT_CORRECTED], ContactCorrected),
     ([EMAIL_SURGE], EmailSurge),
 )
 ORDER_TYPES: Final = _by_type(

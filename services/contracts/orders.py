@@ -168,6 +168,7 @@ class OrderBody(Struct, frozen=True):
     If `is_unreserved`, tell the customer before they pay: the order gets its goods and its coupon only when it is paid.
     If they are gone by then, staff wait for stock, or refund it with the `cancel_reason` `sold_out`. With cash on
     delivery, it gets them when staff accept it. `is_handed_over`: the warehouse has been told to ship the open units.
+    `may_have_left` is also true if an upgrade or a restore has left that unknown.
 
     If the customer is erased, a paid order keeps its contact and tracking numbers hidden, as a proof against claims.
     They are deleted at `proof_kept_until`. If a payment is disputed at that time, they go when the dispute ends."""
@@ -194,6 +195,7 @@ class OrderBody(Struct, frozen=True):
     metadata: dict[str, str] = {}
     is_unreserved: bool = False
     is_handed_over: bool = False
+    may_have_left: bool = False
 
 
 class GuestOrderBody(Struct, frozen=True):

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.events import ContactCorrected
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import Id, Timestamp
 
@@ -93,10 +94,11 @@ GUEST_ORDERS_MAX: Final = 100
 ERASED_CONTACTS_PATH: Final = "/v1/erased-contacts"
 
 
-class ErasedContacts(Struct, frozen=True, forbid_unknown_fields=True):
-    """The order service reports that these orders have lost their contact in an erasure."""
+class ErasedContacts(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The orders that have lost their contact in an erasure, and those whose email address staff have corrected."""
 
     order_ids: Annotated[list[Id], Meta(max_length=GUEST_ORDERS_MAX)]
+    corrections: Annotated[list[ContactCorrected], Meta(max_length=GUEST_ORDERS_MAX)] = []
 
 
 class ErasureBody(Struct, frozen=True):

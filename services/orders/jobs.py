@@ -35,6 +35,7 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, fo
 from services.orders.providers.provider import Provider
 from services.orders.records.invoices import ISSUE_JOB
 from services.orders.records.withdrawals import MATCH_JOB
+from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB, check_correction
 from services.orders.rules.draft import FORGET_ORDER
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.work.worker import Handler, Worker
@@ -81,7 +82,13 @@ class OrderJobs:
             IMPORT_JOB: partial(_import, store, Imports(store)),
             FORGET_CUSTOMER: partial(forget_customer, store, orders),
             FORGET_ORDER: partial(forget_order, store, orders),
+            CHECK_CORRECTION_JOB: partial(_check_correction, orders),
         }
+
+
+async def _check_correction(orders: OrderStore, run: unstable.JobRun) -> None:
+    order_id, corrected_ms = map(int, run.job.subject.split("-"))
+    await orders.finish(run, order_id, partial(check_correction, corrected_ms=corrected_ms))
 
 
 async def _import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:

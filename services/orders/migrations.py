@@ -127,6 +127,16 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
     return Conversion(draft.operations(), [draft.unchanged])
 
 
+def _is_confirmed(record: kvstore.Record) -> bool:
+    return b'"state":"confirmed"' in record.value
+
+
+async def _doubt_handover(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Until 3.0.0, handovers were not recorded. `is_handed_over` would suggest that the order needs no packing."""
+    order = replace(decode_order(record.value), is_handover_unknown=True)
+    return Conversion([kvstore.Put(record.key, encode(order))] if order.may_have_left else [])
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
@@ -144,5 +154,6 @@ MIGRATIONS: Final = Migrations(
     Migration(10, "staff review guessed refunds", b"orders/order/", _has_grants_or_returns, _review_refunds),
     Migration(11, "delete the shop-wide count of reserved units", b"orders/unpaid/count/shop", lambda _: True, _delete),
     Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
+    Migration(13, "unshipped orders may be at the warehouse", b"orders/order/", _is_confirmed, _doubt_handover),
     report=report_damage,
 )

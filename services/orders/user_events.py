@@ -8,6 +8,7 @@
 | `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
+| `contact.corrected` | a job that checks whether a restore has undone the correction |
 | `email.surge` | an alert for the owner |
 
 Rules
@@ -41,6 +42,7 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.restores import RESTORE_KEY, Lost, read_restore, restore_in
 from services.orders.records.settings import OWNER_KEY, StoredOwner
+from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB
 from services.orders.rules.draft import FORGET_ORDER
 from services.orders.staff.api_keys import ApiKeys
 from services.shared.api.endpoints import Call, post
@@ -69,6 +71,7 @@ Data = (
     | events.AccountErased
     | events.GuestErased
     | events.ContactErased
+    | events.ContactCorrected
     | events.EmailSurge
 )
 _DATA: Final[dict[str, type[Data]]] = {
@@ -80,6 +83,7 @@ _DATA: Final[dict[str, type[Data]]] = {
     events.ACCOUNT_ERASED: events.AccountErased,
     events.GUEST_ERASED: events.GuestErased,
     events.CONTACT_ERASED: events.ContactErased,
+    events.CONTACT_CORRECTED: events.ContactCorrected,
     events.EMAIL_SURGE: events.EmailSurge,
 }
 
@@ -181,6 +185,9 @@ class UserEventEndpoints:
             write(txn, [job, from_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactErased):
             write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), from_reserve(Service.ORDERS)])
+        elif isinstance(data, events.ContactCorrected):
+            job = jobs.put(Service.ORDERS, CHECK_CORRECTION_JOB, f"{data.order_id}-{data.corrected_ms}")
+            write(txn, [job, from_reserve(Service.ORDERS)])
 
     async def _follow_role(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
         def is_void(grant: Grant) -> bool:

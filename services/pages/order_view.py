@@ -136,7 +136,7 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
 async def cancel_order(visit: Visit) -> None:
     body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", may_be_none=True)}
     order = (await visit.command(order_path(visit, "/cancel"), body)).decoded(OrderBody)
-    if order.is_handed_over:
+    if order.may_have_left:
         visit.say(N_("The shop is checking whether the parcel can still be stopped."))
     else:
         visit.say(N_("The order is being cancelled."))

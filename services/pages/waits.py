@@ -104,7 +104,7 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The payment has arrived. The order is waiting for new stock."), {}
         case Step.SHIP if order.is_unreserved:
             return N_("The items are not reserved until the shop has accepted the order."), {}
-        case Step.SHIP if order.is_handed_over and any(sent.state == "open" for sent in view.withdrawals):
+        case Step.SHIP if order.may_have_left and any(sent.state == "open" for sent in view.withdrawals):
             return N_("The shop is checking whether the parcel can still be stopped."), {}
         case Step.SEND_GOODS_BACK if order.quote.is_pickup:
             return N_("If you have collected these items, please bring them back. Otherwise, no action is needed."), {}

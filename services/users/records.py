@@ -22,6 +22,7 @@
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
 | `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
+| `corrected-contact/{id}/{ms}` | empty. Staff have corrected the email of this order | never |
 | `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after eleven minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `migration/…` | see `services/shared/store/migrations.py` | never |
@@ -46,7 +47,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.events import ACCOUNT_ERASED, CONTACT_ERASED, GUEST_ERASED
+from services.contracts.events import ACCOUNT_ERASED, CONTACT_CORRECTED, CONTACT_ERASED, GUEST_ERASED
 from services.shared.auth.tokens import Role
 from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
@@ -56,12 +57,13 @@ from services.shared.store.sealing import Personal, outline
 
 NOBODY: Final = 0
 
-ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED, CONTACT_ERASED)
+ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED, CONTACT_ERASED, CONTACT_CORRECTED)
 EVENTS: Final = EventLog(Service.USERS, lasting=ERASURES)
 
 USERS: Final = b"users/user/"
 ERASED_ORDERS: Final = b"users/erased-order/"
 ERASED_CONTACTS: Final = b"users/erased-contact/"
+CORRECTED_CONTACTS: Final = b"users/corrected-contact/"
 NEWEST: Final = b"users/user-newest/"
 ROLES: Final = b"users/user-role/"
 SESSIONS: Final = b"users/session/"

@@ -29,6 +29,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
+from tests.services.orders.fulfilment.test_holds import sold, to_pack
 from tests.services.orders.payments.test_money_moved import _at_the_desk
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_room
 from tests.services.test_between_services import restored
@@ -254,7 +255,7 @@ async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: Pa
         assert await money_of(store, order) == (0, 2000, 500)
         assert (await audit(store, paid.books)).violations == []
     paid.start_patient_worker()
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     assert (await paid.becomes(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
     assert (await audit(store, paid.books)).violations == []
 
@@ -334,6 +335,18 @@ async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed
     assert {order.id: order.needs_attention for order in orders} == expected
     assert not any(order.grants for order in orders)
     assert (await audit(store)).violations == []
+
+
+async def test_staff_decide_on_cancellations_of_orders_that_3_0_0_may_have_handed_over(paid: PaidShop) -> None:
+    confirmed, paid_later = await sold(paid, paid.buyer), await paid.placed({"cup": 1})
+    await paid.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
+    await MIGRATIONS.run(paid.shop.store)
+    await paid.paid(paid_later)
+    await paid.becomes(paid_later, payment_status="paid")
+    assert await to_pack(paid) == [confirmed["id"], paid_later["id"]]
+    for order, status in (confirmed, 202), (paid_later, 200):
+        response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
 
 
 async def test_the_auditor_refuses_records_that_are_not_migrated(store: kvstore.Client) -> None:

@@ -66,6 +66,7 @@ from services.orders.records.orders import (
     order_key,
     part_key,
     proof_key,
+    unreported_key,
 )
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore
@@ -363,7 +364,7 @@ class OrderEndpoints:
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
         `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
 
-        If the order `is_handed_over`, a customer gets 202: the request is recorded as an open withdrawal, and staff
+        If the order `may_have_left`, a customer gets 202: the request is recorded as an open withdrawal, and staff
         check whether the parcel can be stopped.
 
         Staff have to send `If-Match` to cancel the order of somebody else. Then its coupon can be used again.
@@ -376,13 +377,13 @@ class OrderEndpoints:
             if is_in_doubt:  # the parcel may have left, and the customer would have both the goods and the money
                 raise Problem("order_in_doubt", "Try again later, or ask the shop to cancel it")
             order = draft.order
-            if body.if_unpaid and (not order.is_unpaid or order.waits_for_stock or order.is_handed_over):
+            if body.if_unpaid and (not order.is_unpaid or order.waits_for_stock or order.may_have_left):
                 raise Problem("order_state", "This order is paid or being packed: open it, and decide again")
             if draft.order.user_id != call.caller.user_id:
                 if not body.if_unpaid:
                     require_match(call.request)
                 draft.set(is_cancelled_by_shop=True)
-            elif order.is_handed_over and draft.allows(partial(cancellation_rules.cancel, reason="")):
+            elif order.may_have_left and draft.allows(partial(cancellation_rules.cancel, reason="")):
                 withdrawal_rules.declare(draft, "", (), needs_staff=True, reason=body.reason or "")
                 return Response(202, order_body(draft.order))
             cancellation_rules.cancel(draft, body.reason or "", line_items(draft, body.written_off))
@@ -572,7 +573,7 @@ class OrderEndpoints:
         response = await self._orders.change(call.command, call.caller, id, forget_guest)
         if response.status == 200:  # also for a retry, whose first attempt may have stopped here
             await forget_notes(self._store, [id])
-            await self._reports.send([id])
+            await self._reports.send([unreported_key(id)])
         return response
 
     async def _read_contact(self, order_id: int) -> tuple[bytes, ShipTo | None]:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from aiohttp import web
 from msgspec.structs import replace
 
 import kvstore
 from services.contracts.shop import LostBody, RestoreBody, UnknownPaymentBody
+from services.contracts.states import OrderState
 from services.orders.payments.unknown_payments import unknown_payments
+from services.orders.records.damage import report_damage
+from services.orders.records.id_indexes import id_at, indexes_of
+from services.orders.records.orders import decode_order, order_key
 from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, read_stored_restore
 from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.api.paging import Page, PageQuery
@@ -19,6 +24,7 @@ from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Moment, now_ms, parse_moment, timestamp
 from services.shared.store.records import encode
+from services.shared.store.sealing import DAMAGED
 
 
 class ConfirmationInput(RequestBody, frozen=True):
@@ -45,17 +51,35 @@ class RestoreEndpoints:
     async def confirm_restore(self, call: Call, body: ConfirmationInput) -> Response:
         """Confirm that the shop was checked after a restore
 
-        Orders can be shipped again, and unpaid ones expire again. Orders that are on hold stay so.
+        Orders can be shipped again, and unpaid ones expire again. Orders that are on hold stay so. If a customer
+        cancels an order of the backup, staff decide, because it `may_have_left`.
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             restore, unchanged = await read_stored_restore(self._store)
             if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
                 raise Problem("restore_changed", "This restore is confirmed, or another has followed: read it again")
+            await self._doubt_handovers(restore)
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
             return Attempt(Response(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
 
         return await call.command.run(self._store, prepare)
+
+    async def _doubt_handovers(self, restore: Restore) -> None:
+        """Mark the backup's open orders, including unpaid ones, whose payment may have been lost too."""
+
+        async def mark(key: bytes, txn: kvstore.Transaction) -> None:
+            if (record := await txn.get(key)) and not (order := decode_order(record.value)).is_handover_unknown:
+                txn.put(key, encode(replace(order, is_handover_unknown=True)))
+
+        # Unpaid orders come first, so that one that is paid during the scan is not missed.
+        for index in indexes_of((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)):
+            async for entry in self._store.scan(prefix=index):
+                if restore.doubts(order_id := id_at(entry.key.removeprefix(index))):
+                    try:
+                        await self._store.run_transaction(partial(mark, order_key(order_id)))
+                    except DAMAGED:
+                        await report_damage(self._store, order_key(order_id))
 
     @get("/v1/unknown-payments", {200: Page[UnknownPaymentBody]}, access=Access.STAFF)
     async def list_unknown_payments(self, call: Call, query: PageQuery) -> web.Response:

@@ -137,10 +137,12 @@ class OrderEmails:
         if record is None or address is None or contact is None:
             return []
         order = decode_order(record.value)
+        if order.is_email_wrong:
+            return []
         is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
-        restore = Restore() if is_usual_sale else await read_restore(self._store)
-        # The email may ask for money that has come, or go to a person whose erasure is not repeated yet.
-        if restore.doubts(order_id) and kind is not OrderEmail.NEW_LINK:
+        restore = Restore() if is_usual_sale and not order.withdrawn_links else await read_restore(self._store)
+        # The email may ask for money that has come, or go to a person whose erasure or correction is not replayed yet.
+        if restore.doubts(order_id):
             return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
         order = replace(order, withdrawn_links=link_number(order, restore))
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)

@@ -68,7 +68,7 @@ def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
 
 async def confirmation_code(personal: PersonalData, order: Order) -> str:
     """Return the code with which a customer verifies the email address of an order. Only an email may have it."""
-    suffix = f" {order.email_changes}" if order.email_changes else ""
+    suffix = f" {order.email_changed_ms}" if order.email_changed_ms else ""
     return await personal.pseudonym(f"order confirmation {order.id}{suffix}")
 
 

@@ -10,7 +10,7 @@
 | `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
 | `order-address/{order}` | `ShipTo` |
 | `order-proof/{order}` | `Proof` |
-| `unreported-erasure/{order}` | nothing: see `erasure_reports.py` |
+| `unreported-erasure/{order}`, `unreported-erasure/{order}/{ms}` | nothing: see `erasure_reports.py` |
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, without those that are derived from the order: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
@@ -185,7 +185,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
     - `is_handed_over`: the warehouse has been told to ship the open units, so they may have left.
-    - `email_changes`: how often staff have corrected the email address.
+    - `is_handover_unknown`: it was open at a restore, or at the upgrade from 3.0.0, so a handover may be unrecorded.
+    - `email_changed_ms`: when staff last corrected the email address, or 0.
+    - `is_email_wrong`: a restore has undone such a correction, so no emails are sent until staff repeat it.
     - `was_released`: staff have released a hold, so a new address or another payment holds the order again.
     - `withdrawn_links`: the links of a guest that have a lower number are revoked (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
@@ -270,7 +272,15 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     withdrawals: tuple[Withdrawal, ...] = ()
     shipping_deducted: int = 0
     is_handed_over: bool = False
-    email_changes: int = 0
+    is_handover_unknown: bool = False
+    email_changed_ms: int = 0
+    is_email_wrong: bool = False
+
+    @property
+    def may_have_left(self) -> bool:
+        """Whether units that are not recorded as shipped may be in a parcel, so that only staff can cancel them."""
+        is_in_doubt = self.is_handover_unknown and self.state is OrderState.CONFIRMED
+        return self.is_handed_over or (is_in_doubt and any(line.open for line in self.lines))
 
     @property
     def version(self) -> str:
@@ -719,8 +729,8 @@ def proof_key(order_id: int) -> bytes:
     return b"%b%d" % (PROOFS, order_id)
 
 
-def unreported_key(order_id: int) -> bytes:
-    return b"%b%d" % (UNREPORTED, order_id)
+def unreported_key(order_id: int, corrected_ms: int = 0) -> bytes:
+    return b"%b%d" % (UNREPORTED, order_id) + (b"/%d" % corrected_ms if corrected_ms else b"")
 
 
 def notes_of(order_id: int) -> bytes:

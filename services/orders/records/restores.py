@@ -6,11 +6,11 @@ cannot know which. So from the moment when it notices the restore until an admin
 - no order is shipped, also none that is paid later. An admin may record a parcel that has left already;
 - the orders of the backup do not expire, and their customers are not asked to pay. They may have paid;
 - customers cannot cancel the orders of the backup. They may have got the goods;
-- emails about these orders wait, except a guest's new link.
+- emails about these orders wait, because the erasure or correction of an address may not be replayed yet.
 
-Two things are not undone by the confirmation. Workers list the payments that the shop has lost
-(`payments/unknown_payments.py`), and the links of guests are replaced, because one may have been revoked
-(`contacts.py`).
+Three things are not undone by the confirmation. Workers list the payments that the shop has lost
+(`payments/unknown_payments.py`), open orders get `is_handover_unknown`, and the links of guests are replaced,
+because one may have been revoked (`contacts.py`).
 
 The record `orders/restore` exists from the first start on. If it comes from a backup, the store was restored. Each
 reader checks that itself, so nothing is shipped before the shop has noticed. If only the user service was restored, its

@@ -109,6 +109,7 @@ def order_of(order: Order) -> OrderBody:
         metadata=order.metadata,
         is_unreserved=order.is_unreserved,
         is_handed_over=order.is_handed_over,
+        may_have_left=order.may_have_left,
     )
 
 

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from services.contracts.orders import HoldReason, is_guest
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
+
+CHECK_CORRECTION_JOB: Final = "check-email-correction"
+EMAIL_CORRECTION_LOST: Final = "email_correction_lost"  # an attention code
 
 
 def revoke_link(draft: Draft) -> None:
@@ -21,6 +26,15 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
         raise Problem("order_state", "The contact of this order is erased")
     revoke_link(draft)
     draft.change_address(ship_to, "order.email_changed")
-    draft.set(is_proved=False, email_changes=draft.order.email_changes + 1)
+    draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
+    draft.mark_attended(EMAIL_CORRECTION_LOST)
     if is_blocked and draft.order.is_under_way:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
+
+
+def check_correction(draft: Draft, corrected_ms: int) -> None:
+    """Stop the order's emails and flag it, if a restore has undone the correction that staff made at this time."""
+    if draft.order.email_changed_ms < corrected_ms and draft.has_address and not draft.order.is_email_wrong:
+        revoke_link(draft)
+        draft.set(is_email_wrong=True)
+        draft.want_attention(EMAIL_CORRECTION_LOST)

@@ -595,6 +595,8 @@ class Draft:
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
         if order.state is not before.state or landed:
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
+        if order.email_changed_ms != before.email_changed_ms:
+            writes.append(kvstore.Put(unreported_key(order.id, order.email_changed_ms), b""))
         if order.needs_attention != before.needs_attention:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()

@@ -99,7 +99,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
 
 def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
     order = draft.order
-    could_not_be_stopped = order.is_handed_over and order.holds == (HoldReason.WITHDRAWN,)
+    could_not_be_stopped = order.may_have_left and order.holds == (HoldReason.WITHDRAWN,)
     if order.is_unreserved or (order.holds and not (has_left or could_not_be_stopped)):
         # Without the reasons: an API key that may ship need not be one that may read the order.
         raise Problem("order_held", "The order is on hold: check it, then release it")
@@ -170,8 +170,8 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
     order = draft.order
     if order.state not in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED):
         raise Problem("order_state", f"The address of an order that is {order.state} cannot change")
-    if order.is_handed_over and not is_staff:
-        raise Problem("order_state", "The order is already being packed: ask the shop to change its address")
+    if order.may_have_left and not is_staff:
+        raise Problem("order_state", "The order may already be packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
     failed = any(parcel.has_failed for parcel in draft.shipments.values()) and any(line.open for line in order.lines)
     if not order.is_under_way or (is_sent and not failed):

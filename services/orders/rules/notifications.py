@@ -70,7 +70,7 @@ class Notice(NamedTuple):
 def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice]:
     """Return the customer's notices that a change has added. `before` is None for a new order."""
     known = set(_of_customer(before)) if before else set()
-    if before and before.order.email_changes != after.order.email_changes:
+    if before and before.order.email_changed_ms != after.order.email_changed_ms:
         known = {notice for notice in known if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
     return [
         notice

@@ -51,7 +51,7 @@ def decides_on_money(before: FullOrder, draft: Draft) -> bool:
     is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds
     return (
         (_figures(old), old.waits_for_stock) != (_figures(new), new.waits_for_stock)
-        or (is_refund_changed and (old.is_handed_over or not is_cancelled))
+        or (is_refund_changed and (old.may_have_left or not is_cancelled))
         or any(parcel.replacements for number, parcel in draft.shipments.items() if number > old.shipments)
         or any(line.shipped < was.shipped for was, line in zip(old.lines, new.lines, strict=True))
         or not set(old.attention_codes) <= set(new.attention_codes)
@@ -60,4 +60,5 @@ def decides_on_money(before: FullOrder, draft: Draft) -> bool:
 
 def _figures(order: Order) -> tuple[object, ...]:
     goods = [(line.cancelled, line.returned, line.written_off) for line in order.lines]
-    return order.captured, order.disputes, order.is_written_off, order.is_cancelled_by_shop, order.email_changes, goods
+    money = order.captured, order.disputes, order.is_written_off
+    return money, order.is_cancelled_by_shop, order.email_changed_ms, goods

@@ -128,7 +128,7 @@ def _apply_or_refer(draft: Draft, one: Withdrawal, needs_staff: bool) -> Withdra
     """Apply rule 2."""
     is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
     may_be_late = is_shipped and all(one.received_ms > p.updated_ms + _PERIOD_MS for p in draft.shipments.values())
-    needs_staff = needs_staff or may_be_late or draft.order.is_handed_over
+    needs_staff = needs_staff or may_be_late or draft.order.may_have_left
     if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, one)):
         return _decide(draft, one, WithdrawalState.OPEN)
     _cancel_and_return(draft, one)

@@ -166,14 +166,14 @@ class AdminApi:
         body = await read_body(call.request)
         try:
             verify(call.request.headers, self._orders_secrets(), body, time.time())
-            order_ids = msgspec.json.decode(body, type=ErasedContacts).order_ids
+            report = msgspec.json.decode(body, type=ErasedContacts)
         except BadSignature as error:
             raise Problem("invalid_webhook", str(error)) from None
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise Problem("invalid_body", "This is not a list of orders") from None
-        await self._erasure.note_contacts(order_ids)
+        await self._erasure.note_contacts(report.order_ids, report.corrections)
         if self._list is not None:
-            await self._list.add(contacts=order_ids)
+            await self._list.add(contacts=report.order_ids)
         return web.Response(status=204)
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)

@@ -3,6 +3,7 @@
 The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
 admin has erased, and of all orders whose contact data was erased (`services/orders/privacy/erasure_reports.py`). A
 process adds its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
+It also copies the times at which the email addresses of orders were corrected.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
 user service with a list revokes all sessions, erases the accounts in the list again, and then unlocks the keys. If the
@@ -27,6 +28,7 @@ import structlog
 from msgspec import Struct
 
 import kvstore
+from services.contracts.events import ContactCorrected
 from services.shared.private_files import make_private_directory, private, sync_file
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
@@ -34,7 +36,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.users.authentication.sessions import Sessions
 from services.users.erasure.erasure import Erasure
-from services.users.records import ERASED_CONTACTS, ERASED_ORDERS
+from services.users.records import CORRECTED_CONTACTS, ERASED_CONTACTS, ERASED_ORDERS
 
 ERASED: Final = b"users/erased-user/"
 EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
@@ -51,6 +53,7 @@ class _Line(Struct, frozen=True, omit_defaults=True):
     erased: Id | None = None
     erased_order: Id | None = None
     erased_contact: Id | None = None
+    corrected: ContactCorrected | None = None
 
 
 def _by_id(line: _Line) -> tuple[int, int, int]:
@@ -106,6 +109,8 @@ class ErasedList:
         stored = {_Line(erased=one) for one in await self._ids(ERASED)}
         stored |= {_Line(erased_order=one) for one in await self._ids(ERASED_ORDERS)}
         stored |= {_Line(erased_contact=one) for one in await self._ids(ERASED_CONTACTS)}
+        async for record in self._store.scan(prefix=CORRECTED_CONTACTS):
+            stored.add(_Line(corrected=ContactCorrected(*map(int, record.key.split(b"/")[-2:]))))
         back = sorted((listed or set()) - stored, key=_by_id)
         unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
         for line in back:
@@ -115,6 +120,8 @@ class ErasedList:
                 await self._erasure.erase_guest_again(line.erased_order)
             if line.erased_contact is not None:
                 await self._erasure.note_contacts([line.erased_contact])
+            if line.corrected is not None:
+                await self._erasure.note_contacts([], [line.corrected])
         if back:
             log.warning("customers were erased again, because a restore had brought them back", erasures=len(back))
         if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):

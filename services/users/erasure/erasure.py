@@ -59,6 +59,7 @@ from services.users.credit import CreditLedger
 from services.users.email_index import email_key, remove_email
 from services.users.erasure.retention import Retention
 from services.users.records import (
+    CORRECTED_CONTACTS,
     ERASED_CONTACTS,
     ERASED_ORDERS,
     EVENTS,
@@ -263,8 +264,8 @@ class Erasure:
         """Repeat the erasure of a guest's order that a restore has undone."""
         await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
 
-    async def note_contacts(self, order_ids: Sequence[int]) -> None:
-        """Write the marker and the event for each of these orders that has none: they have lost their contacts."""
+    async def note_contacts(self, order_ids: Sequence[int], corrected: Sequence[events.ContactCorrected] = ()) -> None:
+        """Write the marker and the event for each erased or corrected contact that has no marker yet."""
 
         async def body(txn: kvstore.Transaction) -> None:
             for order_id in sorted(set(order_ids)):
@@ -272,6 +273,11 @@ class Erasure:
                 if await txn.get(mark) is None:
                     txn.put(mark, b"")
                     EVENTS.emit(txn, events.CONTACT_ERASED, events.order(order_id), {"order_id": order_id})
+            for data in corrected:
+                mark = b"%b%d/%d" % (CORRECTED_CONTACTS, data.order_id, data.corrected_ms)
+                if await txn.get(mark) is None:
+                    txn.put(mark, b"")
+                    EVENTS.emit(txn, events.CONTACT_CORRECTED, events.order(data.order_id), msgspec.to_builtins(data))
 
         await self._store.run_transaction(body)
 

@@ -10,22 +10,27 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from services.admin.audit.run import audit
+from services.orders.emails import sending
 from services.orders.payments.inbox import Inbox
+from services.orders.privacy import erasure_reports
 from services.orders.providers.provider import News, WebhookEvent
+from services.orders.records.orders import UNREPORTED
 from services.orders.records.restores import RESTORE_KEY, read_restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms, parse_moment
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_holds import SALE, guest_order, is_held, sold, to_pack
+from tests.services.orders.fulfilment.test_holds import SALE, codes_of, guest_order, is_held, sold, to_pack
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
-from tests.support.shop.shop import Outbox, Person, problem
+from tests.support.shop.shop import Outbox, Person, compare_erased, problem
 from tests.support.stores import embedded_store
 
 
@@ -39,8 +44,19 @@ async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator
         yield paid
 
 
+@pytest.fixture
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sending, "PAUSE_MS", 300)
+    monkeypatch.setattr(erasure_reports, "EVERY_S", 0.05)
+
+
 async def unknown_orders(paid: PaidShop) -> list[int]:
     return [one["order_id"] for one in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
+
+
+async def are_queued(paid: PaidShop, kind: str, count: int) -> bool:
+    queued = await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB).jobs_prefix)
+    return sum(kind.encode() in job.key for job in queued.records) == count
 
 
 async def confirm(paid: PaidShop, admin: Person) -> None:
@@ -168,7 +184,7 @@ async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(pai
 
 
 async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
-    tmp_path: Path, cheap_hashes: None
+    tmp_path: Path, cheap_hashes: None, short_pauses: None
 ) -> None:
     outbox = Outbox()
     async with (
@@ -190,14 +206,89 @@ async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
         await problem(
             await paid.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old), 401, "invalid_token"
         )
-        assert (await outbox.next("order-new-link")).to == "bob@example.com"  # it does not wait for the admin
-        await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
         for _ in range(2):
             stolen = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
             await problem(stolen, 401, "invalid_token")
-        token = re.findall(r"token=(\S+)", (await outbox.next("order-new-link")).text)[0]
+        await until(lambda: are_queued(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
+        await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
+        await until(lambda: are_queued(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
+        assert not {"order-new-link", "order-shipped"} & {message.kind for message in outbox.mails}
+        await confirm(paid, await paid.shop.admin())
+        texts = {email.to: email.text for email in [await outbox.next("order-new-link") for _ in range(2)]}
+        assert set(texts) == {"ada@example.com", "bob@example.com"}
+        token = re.findall(r"token=(\S+)", texts["ada@example.com"])[0]
         assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
-        assert "order-shipped" not in [message.kind for message in outbox.mails]  # it waits for the confirmation
+
+
+async def test_staff_decide_on_cancellations_of_restored_orders(tmp_path: Path, cheap_hashes: None) -> None:
+    by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        left = await sold(paid, paid.buyer)
+        transfer, unpaid = [await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
+        await store.backup(tmp_path / "backup")
+        await paid.did(paid.staff, f"/v1/orders/{left['id']}/hand-over")
+
+    async with shop_from(tmp_path / "backup") as paid:
+        owner = Person(left["user_id"], "", (await paid.shop.signing_key()).sign(left["user_id"], Role.CUSTOMER))
+        assert (await paid.get("/v1/restore", paid.staff))["is_open"]
+        new = await sold(paid, paid.buyer)
+        await confirm(paid, await paid.shop.admin())
+        received = {"amount": transfer["total"], "reference": "statement 1"}
+        await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+        assert await to_pack(paid) == [left["id"], transfer["id"], new["id"]]
+        for customer, order, status in (owner, left, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
+            response = await paid.say(customer, f"/v1/orders/{order['id']}/cancel", {})
+            assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
+        assert (await paid.say(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
+        await paid.did(paid.staff, f"/v1/orders/{left['id']}/shipments", {})
+        assert not (await paid.get(f"/v1/orders/{left['id']}", owner))["may_have_left"]
+        await paid.stop_workers()
+        assert (await audit(paid.shop.store)).violations == []
+
+
+async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
+    tmp_path: Path, cheap_hashes: None, short_pauses: None
+) -> None:
+    async def is_reported() -> bool:
+        return not (await store.range(prefix=UNREPORTED)).records
+
+    async def is_checked() -> bool:
+        return not (await paid.get("/v1/due-jobs", paid.staff))["count"]
+
+    listed, outbox = tmp_path / "erased", Outbox()
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid,
+    ):
+        await paid.shop.stock(paid.staff, "cup", 100)
+        lost, kept = [await guest_order(paid, "typo@example.com") for _ in range(2)]
+        path, kept_path = (f"/v1/orders/{placed['order']['id']}" for placed in (lost, kept))
+        await paid.did(paid.staff, f"{kept_path}/email", {"email": "kept@example.com"})
+        await store.backup(tmp_path / "backup")
+        await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
+        await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
+        await compare_erased(store, listed)
+
+    async with embedded_store(await restored(tmp_path / "backup")) as store:
+        await compare_erased(store, listed)
+        async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
+            stranger = {"Authorization": f"Bearer {lost['token']}"}
+            await problem(await paid.shop.orders.get(path, headers=stranger), 401, "invalid_token")
+            await paid.shop.told_orders()
+            await until(is_checked, PATIENCE_S, "the replayed corrections", poll_s=0.02)
+            assert [await codes_of(paid, placed["order"]) for placed in (lost, kept)] == [["email_correction_lost"], []]
+            await confirm(paid, await paid.shop.admin())
+            for order_path in (path, kept_path):
+                await paid.did(paid.staff, f"{order_path}/shipments", {})
+            assert (await outbox.next("order-shipped")).to == "kept@example.com"
+            await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
+            while (email := await outbox.next("order-new-link")).to != "right@example.com":
+                assert email.to == "kept@example.com"
+            assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]
+            assert await codes_of(paid, lost["order"]) == []
+            await paid.stop_workers()
+            assert (await audit(store)).violations == []
 
 
 async def test_an_upgrade_is_no_restore_but_a_backup_of_the_release_before_is_one(tmp_path: Path) -> None:

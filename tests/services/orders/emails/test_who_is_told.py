@@ -129,7 +129,7 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
         "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
         "order.withdrawal_received": (PAID, changed(PAID, withdrawals=(WITHDRAWAL,))),
         "order.link_revoked": (PAID, changed(PAID, withdrawn_links=1)),
-        "order.email_changed": (PAID, changed(PAID, email_changes=1, is_proved=False)),
+        "order.email_changed": (PAID, changed(PAID, email_changed_ms=1, is_proved=False)),
         "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
         "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
@@ -169,7 +169,7 @@ def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
 
 
 def test_new_attention_codes_reach_the_owners_summary() -> None:
-    for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn"):
+    for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn", "email_correction_lost"):
         flagged, unsent = changed(PAID, needs_attention=code), Unsent()
         collect(unsent, list(OwnerMailKind), [(1, name) for name in news_for_shop(PAID, flagged)])
         assert (len(unsent.news), news_for_customer(PAID, flagged)) == (1, [])

@@ -66,6 +66,7 @@ async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
 
 @pytest.mark.parametrize("is_of_2_0_0", [False, True])
 async def test_a_new_address_holds_a_released_order_again(paid: PaidShop, is_of_2_0_0: bool) -> None:
+    editor = paid.staff if is_of_2_0_0 else paid.buyer  # an upgraded order may be at the warehouse
     order, store = await sold(paid, paid.buyer), paid.shop.store
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
@@ -80,7 +81,7 @@ async def test_a_new_address_holds_a_released_order_again(paid: PaidShop, is_of_
             await store.put(stored.key, stored.value.replace(b',"was_released":true', b""))
             await store.delete(ORDER_MIGRATIONS.position_key)
             await ORDER_MIGRATIONS.run(store)
-        await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": name})
+        await paid.did(editor, f"{path}/ship-to", ADDRESS | {"name": name})
         await is_held(paid, order, "changed_after_release")
     assert (await audit(store, paid.books)).violations == []
 

@@ -83,9 +83,15 @@ def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
 
 
 @pytest.mark.parametrize(("has_left", "granted"), [(0, 3490), (1, 2000), (3, 0)])
-def test_after_the_handover_staff_decide_whether_the_parcel_has_left(has_left: int, granted: int) -> None:
+@pytest.mark.parametrize("is_known", [True, False])
+def test_after_the_handover_staff_decide_whether_the_parcel_has_left(
+    has_left: int, granted: int, is_known: bool
+) -> None:
     sale = cups()
-    sale.do(fulfilment_rules.hand_over)
+    if is_known:
+        sale.do(fulfilment_rules.hand_over)
+    else:
+        sale.do(lambda draft: draft.set(is_handover_unknown=True))
     assert not sale.accepts(fulfilment_rules.change_address, b"", is_staff=False)
     assert (declare(sale), sale.balance.granted) == ("open", 0)
     if has_left:
