@@ -25,6 +25,7 @@ from services.contracts.catalogue.products import escaped
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.orders import UNREPORTED
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.staff.index import OrderIndex
 from services.shared.auth.tokens import Role
@@ -51,7 +52,7 @@ from tests.support.stores import embedded_store
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
-_COUNTED: Final = ("cup", "pot", "leaflet", "bowl", "tea", _SHIRTS[0])
+_COUNTED: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRTS[0])
 _UPLOADS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
 # The second UUID contains the bytes that a key has to escape.
 _DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
@@ -96,6 +97,9 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         orders |= await _sell(paid) | await _sell_tea(paid) | await _grant(paid)
         orders["withdrawn"] = await _withdraw(paid, orders["unreserved"])
         orders["disputed"] = await _dispute(paid)
+        decided = await _hand_over(paid) | await _replace_and_return(paid) | await _wait_for_stock(paid)
+        orders |= decided
+        await _correct_email(paid, orders["guest"])
         erased, orders["erased"] = await _erase_somebody(paid)
         factors = await _enrol_somebody(paid)
         key = await paid.did(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
@@ -104,11 +108,21 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
         await compare_erased(store, directory / "erased-accounts")
-        for name in ("returned", "cancelled", "guest", "to ship", "disputed", "pickup", "grants", "withdrawn"):
+        for name in (
+            "returned",
+            "cancelled",
+            "guest",
+            "to ship",
+            "disputed",
+            "pickup",
+            "grants",
+            "withdrawn",
+            *decided,
+        ):
             order = f"/v1/orders/{orders[name]}"
             paths += [f"{order}/{part}" for part in ("ship-to", "contact", "shipments", "returns", "refunds", "notes")]
             paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
-        paths += [f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved")]
+        paths += [f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved", *decided)]
         paths += ["/v1/withdrawals", "/v1/products/tea/stock/adjustments"]
         responses = {path: await paid.get(path, paid.staff) for path in paths}
         for order_id in orders.values():
@@ -348,6 +362,57 @@ async def _dispute(paid: PaidShop) -> int:
     await _at_provider(paid, order, "/control/charges/{}/chargeback", {})
     await _until(paid, f"{path}/overview", "disputes", {"open": order["total"]})
     return int(order["id"])
+
+
+async def _hand_over(paid: PaidShop) -> dict[str, int]:
+    """Add an order at the warehouse whose cancellation waits for staff. Return its id."""
+    order = await paid.placed({"cup": 1})
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/hand-over")
+    assert (await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "too slow"})).status == 202
+    return {"handed over": order["id"]}
+
+
+async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
+    """Add an order with a free replacement, and a return that staff refund in part, as store credit. Return its id."""
+    order = await paid.placed({"cup": 1})
+    path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(paid.staff, f"{path}/shipments", {})
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.did(paid.staff, f"{path}/replacements", {"lines": lines, "carrier": "Post", "tracking": "2"})
+    await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "chipped again"})
+    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid.did(paid.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True})
+    await _until(paid, f"{path}/refunds/1", "state", "succeeded")
+    return {"replaced": order["id"]}
+
+
+async def _wait_for_stock(paid: PaidShop) -> dict[str, int]:
+    """Add unreserved cash on delivery, and a transfer that arrived after its goods were gone. Return their ids."""
+    await paid.shop.stock(paid.staff, "mug", 8)
+    body = {"lines": [{"sku": "mug", "quantity": 6}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
+    cash = await paid.did(await paid.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
+    assert (cash["state"], cash["is_unreserved"]) == ("confirmed", True)
+    transfer = await paid.placed({"mug": 6})
+    await paid.paid(transfer, "", provider="bank_transfer")
+    await paid.payment_becomes(transfer, "requires_action")
+    await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "mug", "on_shelf": 2}]})
+    received = {"amount": transfer["total"], "reference": "statement 1", "if_sold_out": "wait"}
+    await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+    return {"to accept": cash["id"], "without stock": transfer["id"]}
+
+
+async def _correct_email(paid: PaidShop, order_id: int) -> None:
+    """Correct a guest's email address, and wait until the user service has recorded that."""
+
+    async def is_reported() -> bool:
+        return not (await paid.shop.store.range(prefix=UNREPORTED)).records
+
+    await paid.did(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
+    await until(is_reported, PATIENCE_S, "the report of the correction")
 
 
 async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
