@@ -50,7 +50,15 @@ _ERASED_AT_ORDERS: Final = b"orders/erased-user/"
 _ALL: Final = "*"  # in place of a session's id: all sessions from before a time
 _CLOCKS_DIFFER_S: Final = 60
 
-_decode_events: Final = msgspec.json.Decoder(tuple[int, list[tuple[str, str, dict[str, Any]]]]).decode
+
+class _EventRecord(Struct, array_like=True):
+    """The leading fields of a record in the event log. Later fields, such as the trace, are ignored."""
+
+    at_ms: int
+    events: list[tuple[str, str, dict[str, Any]]]
+
+
+_decode_events: Final = msgspec.json.Decoder(_EventRecord).decode
 
 
 class Acknowledged(Struct, frozen=True):
@@ -113,8 +121,8 @@ async def _on_their_way(orders: View, users: View, sent: Acknowledged) -> _OnThe
     waiting = _OnTheirWay(set(), set())
     for log in (b"users/event-lasting/", b"users/events/"):
         async for record in users.scan(log, start=after.rpartition("-")[0].encode()):
-            _, events = users.decode(_decode_events, record) or (0, [])
-            for number, (kind, _, data) in enumerate(events):
+            stored = users.decode(_decode_events, record)
+            for number, (kind, _, data) in enumerate(stored.events if stored else ()):
                 if f"{_last_part(record)}-{number:03d}" <= after:
                     continue
                 if kind == "account.erased":

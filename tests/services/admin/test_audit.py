@@ -161,10 +161,12 @@ async def test_charges_of_other_programs_are_ignored(damaged: Damaged) -> None:
     assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
 
 
+@pytest.mark.parametrize("trace", ["", f"00-{1:032x}-{1:016x}-01"], ids=["untraced", "traced"])
 async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
-    split_shop: Shop, monkeypatch: pytest.MonkeyPatch
+    split_shop: Shop, monkeypatch: pytest.MonkeyPatch, trace: str
 ) -> None:
     shop = split_shop
+    monkeypatch.setattr("services.shared.events.log.recorded", lambda: trace)
 
     async def found() -> tuple[dict[str, int], int]:
         report = await audit(shop.store, store_of_users=shop.store_of_users)
