@@ -86,6 +86,14 @@ class _Process:
             self.log.replace(f"{self.log}.1")
 
 
+def process_environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a process of a local shop, which must never connect to another store."""
+    environment = {**variables, "PYTHONUNBUFFERED": "1"}
+    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
+        environment.pop(name, None)  # they are meant for another program
+    return environment
+
+
 def supervise(
     commands: Mapping[str, str], variables: Mapping[str, str], shown: str, home: Path = Path(), restarts: bool = False
 ) -> int:
@@ -94,9 +102,7 @@ def supervise(
 
     With `restarts`, the command `shown` exits with 0 when the start has succeeded. From then on, a process that ends is
     restarted with exponential backoff, and the others go on."""
-    environment = {**variables, "PYTHONUNBUFFERED": "1"}
-    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
-        environment.pop(name, None)  # they are meant for another program
+    environment = process_environment(variables)
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
         environment["FORCE_COLOR"] = "1"  # the process writes to a pipe, but its output reaches a terminal
     signals: list[int] = []

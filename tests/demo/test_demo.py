@@ -212,6 +212,6 @@ async def test_data_that_do_not_fit_are_refused_in_one_sentence(tmp_path: Path) 
     assert await said(2) == ""
     (tmp_path / "data.old1").mkdir()
     anew = "move it aside with `mv data data.old2`.\n"
-    assert await said(1) == f"./data has a shop with two stores: type `make run STORES=2`, or {anew}"
+    assert await said(1) == f"./data was created with STORES=2: use that setting again, or {anew}"
     (tmp_path / "data/stores").unlink()
     assert await said(2) == f"./data is from an earlier shop, whose records this one cannot read: {anew}"

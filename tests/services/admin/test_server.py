@@ -127,6 +127,6 @@ def test_an_upgrade_that_was_killed_between_two_links_is_repeated(tmp_path: Path
 
 def test_the_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(demo, "ON_SERVER", tmp_path)
+    monkeypatch.setattr("demo.launch.ON_SERVER", tmp_path)
     with pytest.raises(SystemExit, match="another machine"):
         demo.run([])

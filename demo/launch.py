@@ -1,0 +1,73 @@
+"""`python -m demo.launch COMMAND`: runs one line of the Procfile with the demo's files and environment.
+
+A Procfile has no setup step and no start order, and not every runner reads `.env`. Each line therefore starts with this
+launcher, and whichever runs first creates the files. The scenario later registers the access keys in the store.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import sys
+from itertools import count
+from typing import Final
+
+import click
+
+import kvstore
+from demo.sandbox import PROVIDERS
+from services.admin.own_shop.folder import ON_SERVER
+from services.admin.supervisor import LOGS, process_environment
+from services.shared.local_shop import FIRST, OF_USERS
+from services.shared.private_files import ADMIN, access_key, make_private_directory, private, replace_file
+
+# The number of stores of the shop in ./data. Earlier shops, whose records this one cannot use, did not write this file.
+_STORES_FILE: Final = FIRST.directory / "stores"
+_DEFAULT_VARIABLES: Final = {
+    "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
+    "BANK_TRANSFER_INSTRUCTIONS": "Linden & Lark (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
+}
+
+stores_option: Final = click.option(
+    "--stores", envvar="STORES", type=click.IntRange(1, 2), default=1, help="1: one cluster. 2: one for each service."
+)
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@stores_option
+@click.option("--if-two-stores", is_flag=True, help="With one store, stay idle instead of running the command.")
+@click.argument("command", nargs=-1, required=True)
+def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
+    """Prepare ./data for the demo, and replace this process with COMMAND."""
+    if if_two_stores and stores == 1:
+        signal.pause()  # exiting would make the runner stop all other processes
+    try:
+        claim_data_directory(stores)
+        for store in (FIRST, OF_USERS)[:stores]:
+            access_key(store.access, ADMIN)
+        access_key(FIRST.access, "redis")  # unlike the services, the gateway does not create its own key file
+        os.execvpe(command[0], command, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
+    except (kvstore.StartupError, OSError) as error:
+        sys.exit(f"Cannot start {command[0]}: {error}")
+
+
+def claim_data_directory(stores: int) -> None:
+    """Record the number of stores in ./data. Exit with an explanation if the demo would conflict with another shop."""
+    if ON_SERVER.exists():
+        sys.exit(f"The demo needs the ports of the shop in {ON_SERVER}, which are public. Run it on another machine.")
+    aside = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
+    advice = f"move it aside with `mv data {aside}`"
+    make_private_directory(FIRST.directory)
+    with open(FIRST.directory / "launch.lock", "wb", opener=private) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not _STORES_FILE.exists():
+            if LOGS.exists() or (FIRST.directory / "cluster-id").exists():
+                sys.exit(f"./data is from an earlier shop, whose records this one cannot read: {advice}.")
+            replace_file(_STORES_FILE, b"%d\n" % stores)
+    if (recorded := _STORES_FILE.read_text().strip()) != str(stores):
+        sys.exit(f"./data was created with STORES={recorded}: use that setting again, or {advice}.")
+
+
+if __name__ == "__main__":
+    launch()

@@ -1,0 +1,83 @@
+"""The Procfile starts a working shop under any runner, and with the optional features enabled together."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+from honcho.environ import parse_procfile
+
+from tests.support.environment import SECRETS
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.namespaces import isolated_shell, run
+from tests.support.rig.process import Process, python, wait_until
+
+OPTIONAL_FEATURES = {
+    "STORES": "2",
+    "OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4318",
+    "MAIL_URL": "smtp://127.0.0.1:2525?from=Shop <shop@example.com>",
+    "SHOP_URL": "http://127.0.0.1:8000",
+    "SHOP_LANGUAGE": "de",
+    "SHOP_TIME_ZONE": "Europe/Berlin",
+    "SHOP_OVERLAY": "overlay",
+    "SHOP_TRUSTED_PROXIES": "10.0.0.0/8",
+    "PAGES_FILE_CACHE": "file-cache",
+    "CORS_ORIGINS": "https://app.example",
+    "RETURN_ORIGINS": "https://return.example",
+}
+
+
+def run_scenario(shell: Process, runner: str, output: Path) -> str:
+    """Start a runner with its pid in `$pid`, and return its output once the scenario and its audit have passed."""
+    offset = len(shell.log())
+    run(shell, f"unset {' '.join(SECRETS)}; {runner} >&2 & pid=$!", output)
+    run(shell, "{ tail --pid=$pid -f /dev/null; echo Runner exited; } >&2 &", output)
+    outcome = re.compile("Open the shop|Runner exited")
+    match = wait_until("the scenario", lambda: outcome.search(shell.log(), offset), [shell], within_s=5 * PATIENCE_S)
+    assert match[0] == "Open the shop"
+    return shell.log()[offset:]
+
+
+def test_every_process_uses_the_launcher() -> None:
+    for command in parse_procfile((ROOT / "Procfile").read_text()).processes.values():
+        assert command.startswith("python -m demo.launch ")
+
+
+def test_the_launcher_provides_keys_and_defaults_and_hides_other_stores(tmp_path: Path) -> None:
+    variables = {"PYTHONPATH": str(ROOT), "STORES": "2", "KVSTORE_URL": "other:1", "PAYMENT_PROVIDERS": "stripe"}
+    script = 'echo "${KVSTORE_URL-unset} $PAYMENT_PROVIDERS $BANK_TRANSFER_INSTRUCTIONS"'
+    command = python("demo.launch", "--if-two-stores", "sh", "-c", script)
+    printed = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, timeout=PATIENCE_S)
+    assert printed.startswith(b"unset stripe Linden & Lark")
+    for key in ("access/admin", "access/redis", "users-store/access/admin"):
+        assert (tmp_path / "data" / key).is_file()
+
+
+@pytest.mark.slow
+def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
+    output = tmp_path / "output.txt"
+    with isolated_shell(tmp_path) as shell:
+        for reserved in (3, 6):  # each run leaves unpaid orders for three cups
+            printed = run_scenario(shell, "KVSTORE_URL=other:1 honcho start", output)
+            assert f"on hand, {reserved} reserved: two orders" in printed
+            run(shell, "kill $pid; wait", output)
+    assert not (tmp_path / "data/users-store").exists()
+
+
+@pytest.mark.slow
+def test_the_scenario_passes_with_the_optional_features_enabled(tmp_path: Path) -> None:
+    output, spans = tmp_path / "output.txt", tmp_path / "spans.txt"
+    variables = shlex.join(f"{name}={value}" for name, value in OPTIONAL_FEATURES.items())
+    count_emails = """python -c 'import smtplib; print(int(smtplib.SMTP("127.0.0.1", 2525, "test").noop()[1]))'"""
+    with isolated_shell(tmp_path) as shell:
+        run(shell, "python -m tests.support.fakes.collector &", spans)
+        run(shell, "mkdir overlay file-cache; python -m bench.sale.mail_server 2525 >&2 &", output)
+        run_scenario(shell, f"env {variables} python -m demo run", output)
+        wait_until("the worker's spans", lambda: "job payment" in spans.read_text(), [shell])
+        wait_until("an email", lambda: int(run(shell, count_emails, output)), [shell])
+    assert (tmp_path / "data/users-store/n1").is_dir()
