@@ -48,7 +48,6 @@ from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
     HANDLERS_AT_ONCE,
     DeadLetter,
-    JobCounts,
     QueueInTransaction,
     QueueLayout,
     TypedJob,
@@ -514,7 +513,9 @@ class SyncClient(Traceable):
                 try:
                     with txn, in_function(thread.client, attempt):
                         result = body(txn)
-                        check_callback_result("body", result)
+                        # If the body has used the transaction, it has run, and a generator is just its result.
+                        if not (inspect.isgenerator(result) and attempt._is_used()):
+                            check_callback_result("body", result)
                         return result
                 except Refused as error:
                     if not txn.conflicted:
@@ -824,25 +825,15 @@ class SyncTypedQueue(Generic[T]):
                 _stop_workers(thread, own)
                 raise
 
-    def counts(self) -> JobCounts:
-        """Return how many jobs the queue has. See `TypedQueue.counts`."""
-        thread, queue = self._here()
-        return thread.run(queue.counts)
+    counts = _blocking(TypedQueue.counts)
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
         thread, queue = self._here()
         yield from _each(thread, queue.dead_letters())
 
-    def retry(self, id: str) -> bool:
-        """Requeue a dead letter. See `TypedQueue.retry`."""
-        thread, queue = self._here()
-        return thread.run(lambda: queue.retry(id))
-
-    def drop(self, id: str) -> bool:
-        """Delete a dead letter. Return False if there is none with this id."""
-        thread, queue = self._here()
-        return thread.run(lambda: queue.drop(id))
+    retry = _blocking(TypedQueue.retry)
+    drop = _blocking(TypedQueue.drop)
 
 
 class SyncQueueInTransaction(_Part[QueueInTransaction[T]]):

@@ -72,13 +72,15 @@ def check_callback(name: str, callback: object, *, awaited: bool = False) -> Non
 
 def check_callback_result(name: str, result: object, *, awaited: bool = False) -> None:
     """Like `check_callback`, but after the call, which also detects a function behind a lambda or a decorator."""
-    if inspect.isasyncgen(result) or (inspect.isgenerator(result) and result.__name__ != "<genexpr>"):
+    if inspect.isasyncgen(result) or inspect.isgenerator(result):
         raise TypeError(f"{name} returned a generator, which would never run: remove `yield`")
     if awaited and not inspect.isawaitable(result):
         raise TypeError(f"{name} must be awaitable with an asyncio client: write `async def`, not `def`")
     if not awaited and inspect.iscoroutine(result):
         result.close()
-        raise TypeError(f"{name} is never awaited: write `def`, not `async def`")
+        raise TypeError(
+            f"{name} returned a coroutine, which would never run: await it, or write `def`, not `async def`"
+        )
 
 
 def checked_timeout(timeout: float) -> float:

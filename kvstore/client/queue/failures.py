@@ -31,7 +31,8 @@ async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
     except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):  # these exits cannot be the handler's
         raise
     except BaseException as error:
-        if caller.cancelling() or (isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt)):
+        is_stopping = isinstance(error, asyncio.CancelledError) and caller.cancelling()
+        if is_stopping or (isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt)):
             raise
         raise RuntimeError(f"the handler raised {error!r}") from error
 

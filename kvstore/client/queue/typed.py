@@ -269,7 +269,7 @@ class TypedQueue(Generic[T]):
                     raise Park(mismatch.code, mismatch.message) from mismatch
                 result = handler(txn, TypedJob(run.job.subject, value, run.job.attempt))
                 check_callback_result("handler", result, awaited=True)
-                await result
+                check_callback_result("handler", await result)
 
             await run._end_in_transaction(self._store, body)
 

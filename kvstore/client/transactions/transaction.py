@@ -315,6 +315,9 @@ class Transaction(AsyncBlock):
                 f"a transaction writes at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
             )
 
+    def _is_used(self) -> bool:
+        return self._snapshot is not None or bool(self._writes or self._appends)
+
     def _is_known(self, key: bytes) -> bool:
         return key in self._points or key in self._covered
 

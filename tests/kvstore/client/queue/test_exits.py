@@ -59,6 +59,28 @@ async def test_it_counts_as_a_failed_attempt(
     assert await count_of(store, DONE) == 1
 
 
+@each_error
+async def test_the_worker_survives_a_handler_that_fails_during_cancellation(store: kvstore.Client, make: Any) -> None:
+    started = asyncio.Event()
+
+    async def handler(run: JobRun) -> None:
+        if not started.is_set():
+            started.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise make()
+        await counted(run)
+
+    async with working(store, kind=handler):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await asyncio.wait_for(started.wait(), PATIENCE_S)
+        [member] = (await store.range(prefix=QUEUE.workers_prefix + b"member/")).records
+        await store.revoke_lease(member.lease)
+        await all_done(store)
+    assert await count_of(store, DONE) == 1
+
+
 async def cancels_itself(run: JobRun) -> None:
     task = asyncio.current_task()
     assert task is not None

@@ -88,6 +88,15 @@ async def test_a_superseded_handler_has_no_effect(store: kvstore.Client, error: 
     assert await values_under(store, "done/") == ["a new 0"]
 
 
+async def test_unusual_ids_do_not_collide(store: kvstore.Client) -> None:
+    queue, ids = store.queue(b"q/", str), ["/", "a", "a/", "a\n", "\0", " ", "\U0010ffff" * 200]
+    for id in ids:
+        assert await queue.put_if_absent(id, "value")
+    async with working(queue, record_value):
+        await counts_become(queue, 0, 0, 0)
+    assert sorted(await values_under(store, "done/")) == sorted(f"{id} value 0" for id in ids)
+
+
 async def test_cancelling_conflicts_with_a_job_that_finishes_first(store: kvstore.Client) -> None:
     queue = store.queue(b"q/", str)
 
