@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-from contextlib import suppress
 
 from aiohttp import web
 from opentelemetry import trace
@@ -30,15 +29,12 @@ async def main() -> None:
         loyalty = Loyalty(kv, users_url)
         runner = web.AppRunner(loyalty.app)
         await runner.setup()
-        try:
-            await web.TCPSite(runner, "127.0.0.1", int(os.environ.get("PORT", "8010"))).start()
-            async with asyncio.TaskGroup() as tasks:  # if a follower fails, the process exits
-                tasks.create_task(follow(kv, ("loyalty", "users-cursor"), users_url, users_token, loyalty.on_event))
-                tasks.create_task(follow(kv, ("loyalty", "orders-cursor"), orders_url, orders_token, loyalty.on_event))
-        finally:
-            await runner.cleanup()
+        await web.TCPSite(runner, "127.0.0.1", int(os.environ.get("PORT", "8010"))).start()
+        on_event, on_caught_up = loyalty.on_event, loyalty.sessions.on_caught_up
+        async with asyncio.TaskGroup() as tasks:  # if a follower fails, the process exits
+            tasks.create_task(follow(kv, ("loyalty", "users-cursor"), users_url, users_token, on_event, on_caught_up))
+            tasks.create_task(follow(kv, ("loyalty", "orders-cursor"), orders_url, orders_token, on_event))
 
 
 if __name__ == "__main__":
-    with suppress(KeyboardInterrupt):
-        asyncio.run(main())
+    asyncio.run(main())

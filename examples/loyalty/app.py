@@ -12,7 +12,7 @@ import kvstore
 from .shop import Event, Sessions, is_transient, tracer
 
 
-class Redemption(msgspec.Struct):
+class Redemption(msgspec.Struct, forbid_unknown_fields=True):
     points: Annotated[int, msgspec.Meta(gt=0)]
 
 
@@ -22,7 +22,7 @@ class Loyalty:
         self.sessions = Sessions(kv, "loyalty", users_url)
         self.balances = kv.collection(("loyalty", "balances"), int)  # by user id
         self.erased = kv.collection(("loyalty", "erased"), bool)  # by user id
-        self.rewarded = kv.collection(("loyalty", "rewarded"), bool)  # by order id: an order can be confirmed twice
+        self.rewarded = kv.collection(("loyalty", "rewarded"), int)  # points by order id
         self.redemptions = kv.collection(("loyalty", "redemptions"), int)  # by user id and idempotency key
         self.app = web.Application(middlewares=[trace_and_report_outages])
         self.app.router.add_get("/points", self.show_balance)
@@ -31,15 +31,19 @@ class Loyalty:
 
     async def on_event(self, txn: kvstore.Transaction, event: Event) -> None:
         await self.sessions.on_event(txn, event)
+        balances, erased, rewarded = self.balances.within(txn), self.erased.within(txn), self.rewarded.within(txn)
         match event["type"], event["data"]:
             case "order.confirmed", {"currency": "EUR", "is_guest": False, "user_id": user_id, **order}:
-                if await self.rewarded.within(txn).get(order["order_id"]) or await self.erased.within(txn).get(user_id):
-                    return
-                self.rewarded.within(txn).put(order["order_id"], True)
-                self.balances.within(txn).add(user_id, order["total"] // 100)
+                if not await rewarded.get(order["order_id"]) and not await erased.get(user_id):
+                    rewarded.put(order["order_id"], order["total"] // 100)  # an order can be confirmed twice
+                    balances.add(user_id, order["total"] // 100)
+            case "order.cancelled" | "order.expired", {"order_id": order_id, "user_id": user_id}:
+                if (points := await rewarded.get(order_id)) and not await erased.get(user_id):
+                    rewarded.delete(order_id)
+                    balances.add(user_id, -points)
             case "account.erased", {"user_id": user_id}:
-                self.balances.within(txn).delete(user_id)
-                self.erased.within(txn).put(user_id, True)  # events of their orders may still arrive
+                balances.delete(user_id)
+                erased.put(user_id, True)  # events of their orders may still arrive
 
     async def show_balance(self, request: web.Request) -> web.Response:
         user_id = await self.sessions.authenticate(request)
@@ -52,7 +56,7 @@ class Loyalty:
             raise web.HTTPBadRequest(text="Send an Idempotency-Key of 1 to 255 ASCII characters")
         try:
             points = msgspec.json.decode(await request.read(), type=Redemption).points
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeError) as error:
             raise web.HTTPBadRequest(text=str(error)) from error
 
         async def spend(txn: kvstore.Transaction) -> None:
@@ -71,6 +75,7 @@ class Loyalty:
         return web.json_response({"redeemed": points}, status=201)
 
     async def check_ready(self, request: web.Request) -> web.Response:
+        self.sessions.check_current()
         await self.balances.get(0, timeout=1)  # any read needs a quorum
         return web.Response(text="ready\n")
 

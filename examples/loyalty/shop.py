@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ import kvstore
 Event = dict[str, Any]
 EventHandler = Callable[[kvstore.Transaction, Event], Awaitable[None]]
 tracer = trace.get_tracer(__name__)
+UNTRACED = trace.NonRecordingSpan(trace.SpanContext(1, 1, is_remote=False))  # its children are not sampled
 
 
 def is_transient(error: Exception) -> bool:
@@ -28,7 +30,14 @@ def is_transient(error: Exception) -> bool:
     return isinstance(error, kvstore.Unavailable | kvstore.OutcomeUnknown | network_errors)
 
 
-async def follow(kv: kvstore.Client, cursor_key: tuple[str, ...], url: str, token: str, handle: EventHandler) -> None:
+async def follow(
+    kv: kvstore.Client,
+    cursor_key: tuple[str, ...],
+    url: str,
+    token: str,
+    handle: EventHandler,
+    on_caught_up: Callable[[], None] = lambda: None,
+) -> None:
     """Commit the writes of `handle` exactly once per event, until cancelled. Raise any error that is not transient."""
 
     async def advance(old: str, new: str, event: Event | None, txn: kvstore.Transaction) -> None:
@@ -57,8 +66,10 @@ async def follow(kv: kvstore.Client, cursor_key: tuple[str, ...], url: str, toke
     async with aiohttp.ClientSession(url, headers=headers, timeout=aiohttp.ClientTimeout(total=10)) as http:
         while True:
             try:
-                if await process_page(http):
-                    continue
+                with trace.use_span(UNTRACED):  # only events are traced, not the polling
+                    if await process_page(http):
+                        continue
+                on_caught_up()
             except Exception as error:
                 if not is_transient(error):
                     raise
@@ -67,18 +78,27 @@ async def follow(kv: kvstore.Client, cursor_key: tuple[str, ...], url: str, toke
 
 
 class Sessions:
-    """Verifies access tokens. Pass the user service's events to `on_event`, so that revoked tokens are rejected."""
+    """Verifies access tokens. To learn of revocations, `follow` the user service with `on_event` and `on_caught_up`."""
 
     def __init__(self, kv: kvstore.Client, prefix: str, users_url: str) -> None:
-        self.keys = jwt.PyJWKClient(f"{users_url}/.well-known/jwks.json", lifespan=60, timeout=5)
+        self.keys = jwt.PyJWKClient(f"{users_url}/.well-known/jwks.json", lifespan=60, timeout=5, cooldown_duration=1)
         self.revoked = kv.collection((prefix, "revoked"), bool)
+        self.current_until = 0.0
 
     async def on_event(self, txn: kvstore.Transaction, event: Event) -> None:
         if event["type"] == "session.ended":
             self.revoked.within(txn).put(event["data"]["session_id"], True, ttl=15 * 60)  # tokens last ten minutes
 
+    def on_caught_up(self) -> None:
+        self.current_until = time.monotonic() + 10
+
+    def check_current(self) -> None:
+        if time.monotonic() > self.current_until:
+            raise TimeoutError("The list of revoked sessions is out of date")
+
     async def authenticate(self, request: web.Request) -> int:
-        """Return the caller's user id, or raise `HTTPUnauthorized`."""
+        """Return the caller's user id. Raise `HTTPUnauthorized`, or a transient error."""
+        self.check_current()
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         try:
             key = await asyncio.to_thread(self.keys.get_signing_key_from_jwt, token)

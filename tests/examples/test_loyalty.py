@@ -1,6 +1,7 @@
 """The loyalty service on an embedded store, without a shop. Copy these tests along with the example."""
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,10 +14,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer, TestClient, TestServer
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import kvstore
 from examples.loyalty.app import Loyalty
-from examples.loyalty.shop import Event, follow
+from examples.loyalty.shop import Event, Sessions, follow
 
 Http = TestClient[web.Request, web.Application]
 KEY = Ed25519PrivateKey.generate()
@@ -28,6 +32,7 @@ async def loyalty(tmp_path: Path) -> AsyncIterator[Loyalty]:
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         service = Loyalty(kv, "http://users.invalid")
         service.sessions.keys = Mock(get_signing_key_from_jwt=lambda token: KEY.public_key())
+        service.sessions.current_until = math.inf  # no follower runs
         yield service
 
 
@@ -57,6 +62,17 @@ async def test_an_order_confirmed_twice_earns_points_once(loyalty: Loyalty, http
     assert await (await http.get("/points")).json() == {"points": 50}
 
 
+@pytest.mark.parametrize("ending", ["order.cancelled", "order.expired"])
+async def test_an_order_that_falls_through_loses_its_points(loyalty: Loyalty, http: Http, ending: str) -> None:
+    await deliver(loyalty, "order.confirmed", ORDER)
+    assert await redeem(http, "a", 10) == 201
+    for order_id in (1, 1, 2):
+        await deliver(loyalty, ending, {"order_id": order_id, "user_id": 7})
+    assert await loyalty.balances.get(7) == -10
+    await deliver(loyalty, "order.confirmed", ORDER)  # a late transfer
+    assert await loyalty.balances.get(7) == 15
+
+
 async def test_guests_other_currencies_and_old_events_earn_nothing(loyalty: Loyalty) -> None:
     for order in (ORDER | {"is_guest": True}, ORDER | {"currency": "JPY"}, {"order_id": 1, "user_id": 7}):
         await deliver(loyalty, "order.confirmed", order)
@@ -67,6 +83,7 @@ async def test_a_late_order_does_not_recreate_an_erased_balance(loyalty: Loyalty
     await deliver(loyalty, "order.confirmed", ORDER)
     await deliver(loyalty, "account.erased", {"user_id": 7})
     await deliver(loyalty, "order.confirmed", ORDER | {"order_id": 2})
+    await deliver(loyalty, "order.cancelled", ORDER)
     assert await loyalty.balances.get(7) is None
 
 
@@ -87,6 +104,50 @@ async def test_invalid_and_revoked_tokens_are_rejected(loyalty: Loyalty, http: H
     for headers in (forged, bearer(sid="phone"), bearer(exp=1), bearer(aud="users"), {"Authorization": ""}):
         assert (await http.get("/points", headers=headers)).status == 401
     assert (await http.get("/points")).status == 200
+
+
+@pytest.mark.parametrize("body", [b'{"x":' + b"[" * 500_000, b'{"\xff":1}'], ids=["nested", "not UTF-8"])
+async def test_malformed_bodies_return_400(http: Http, body: bytes) -> None:
+    assert (await http.post("/redemptions", data=body, headers={"Idempotency-Key": "a"})).status == 400
+
+
+async def test_tokens_are_accepted_only_while_revocations_are_current(loyalty: Loyalty, http: Http) -> None:
+    keys, loyalty.sessions = loyalty.sessions.keys, Sessions(loyalty.kv, "loyalty", "http://users.invalid")
+    loyalty.sessions.keys = keys
+    assert [(await http.get(path)).status for path in ("/points", "/readyz")] == [503, 503]
+    loyalty.sessions.on_caught_up()
+    assert (await http.get("/points")).status == 200
+    loyalty.sessions.current_until -= 10
+    assert await redeem(http, "a", 1) == 503
+
+
+async def test_a_replaced_signing_key_is_fetched_after_a_second(loyalty: Loyalty) -> None:
+    key_ids = ["new", "old"]
+
+    async def serve_keys(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "A" * 43, "kid": key_ids.pop()}]})
+
+    async with RawTestServer(serve_keys) as users:
+        keys = Sessions(loyalty.kv, "loyalty", str(users.make_url(""))).keys
+        await asyncio.to_thread(keys.get_signing_key, "old")
+        with patch("jwt.jwks_client.time", monotonic=lambda: time.monotonic() + 1):
+            assert (await asyncio.to_thread(keys.get_signing_key, "new")).key_id == "new"
+
+
+async def test_polling_is_not_traced_and_reports_when_it_has_caught_up(loyalty: Loyalty) -> None:
+    provider, exporter, has_more = TracerProvider(), InMemorySpanExporter(), [False, True]
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    kvstore.instrument(loyalty.kv, provider)
+
+    async def serve_events(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"data": [], "next_cursor": "a", "has_more": has_more.pop()})
+
+    async with RawTestServer(serve_events) as shop:
+        stop = Mock(side_effect=EOFError)
+        with pytest.raises(EOFError):
+            await follow(loyalty.kv, ("cursor",), str(shop.make_url("")), "token", loyalty.on_event, stop)
+    assert not has_more
+    assert not exporter.get_finished_spans()
 
 
 async def test_outages_return_503(loyalty: Loyalty, http: Http) -> None:

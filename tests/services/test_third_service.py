@@ -98,7 +98,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
             async with paid.session.get(f"http://127.0.0.1:{ports[1]}{path}", headers=customers[1].headers) as response:
                 return response.status == status
 
-        assert await responds("/points", 200)
+        await until(partial(responds, "/points", 200), PATIENCE_S, "a balance")
         assert (await shop.users.delete("/v1/sessions/current", headers=customers[1].at_users)).status == 204
         await until(partial(responds, "/points", 401), PATIENCE_S, "the revocation")
         await kv.close()
