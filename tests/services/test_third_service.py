@@ -93,6 +93,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
             )
 
         await until(trace_reaches_the_points, PATIENCE_S, "a trace from the order to the points")
+        assert "GET /v1/events" not in {span.name for span in collector.spans}, "polling must not create traces"
 
         async def responds(path: str, status: int) -> bool:
             async with paid.session.get(f"http://127.0.0.1:{ports[1]}{path}", headers=customers[1].headers) as response:

@@ -236,7 +236,7 @@ def trace_store(store: kvstore.Client) -> None:
 
 @web.middleware
 async def _served(request: web.Request, handler: Handler) -> web.StreamResponse:
-    if request.path in PROBES:
+    if request.path in (*PROBES, "/v1/events"):  # subscribers poll every second
         begin(request.headers.get(HEADER))
         return await handler(request)
     method = request.method if request.method in aiohttp.hdrs.METH_ALL else "_OTHER"
