@@ -20,6 +20,7 @@ from tests.support.environment import SECRETS, work_folder
 from tests.support.in_memory import use_small_stores
 from tests.support.length import length
 from tests.support.loops import CheckedLoop, IdleClockLoop
+from tests.support.rig import forks
 
 if TYPE_CHECKING:
     from tests.support.fakes.pki import Pki
@@ -33,6 +34,8 @@ hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
 use_small_stores()
+if length(short=True, long=False):  # the long form also tests real imports, and nodes with different hash seeds
+    forks.enable()
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
 # httpx refuses an empty file.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/fakes/nobody.crt")

@@ -21,7 +21,7 @@ from tests.campaigns.damage import template
 from tests.campaigns.damage.cases import COMBINATIONS, FAULTS, FILES, Case
 from tests.campaigns.damage.trial import Trial
 from tests.support.environment import work_folder
-from tests.support.rig import read_errors
+from tests.support.rig import forks, read_errors
 
 _PROGRAM = "python -m tests.campaigns.damage"
 
@@ -75,7 +75,7 @@ def main() -> int:
     )
     selected = list(islice(matching, options.cases))
     cases = [case for case in selected if read_errors.IS_SUPPORTED or case.fault != "read-errors"]
-    os.environ.update(read_errors.preload_environment())  # for the process that forks the nodes
+    forks.enable()  # importing kvstore costs more CPU than a whole case
     path, started_at = Path(tempfile.mkdtemp(prefix="kvstore-damage-")), time.monotonic()
     outcomes = asyncio.run(run(cases, options, path))
     outcomes += Counter(skipped=len(selected) - len(cases))

@@ -28,10 +28,11 @@ from kvstore.protocol.model import Member
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.node import ServerOptions
 from tests.cluster.histories import Ledger, everything, write
-from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, Zygote
+from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, kill_together, start_process
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
+from tests.support.rig.forks import Fork
 
 ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3
@@ -49,12 +50,6 @@ ELECTION_MS = {1: 80, 2: 200, 3: 200}
 # Longer than a power loss and the recovery on a busy machine, so that nearly every write is repeated until it is
 # acknowledged. Shorter than the life of a session.
 TIMEOUT_S = 30.0
-
-
-@pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote() as zygote:
-        yield zygote
 
 
 class Lost(Exception):
@@ -128,25 +123,23 @@ def _syncs_s(chance: Random) -> Iterator[float]:
         yield chance.choice(SYNCS_S)
 
 
-async def lose_power_of_a_cluster(
-    zygote: Zygote, path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False
-) -> Ledger:
+async def lose_power_of_a_cluster(path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
     """Raises `Lost`."""
     seed = f"power loss of {nodes}"
     chance, ledger, options = Random(seed), Ledger(), options_of(path, nodes)
     endpoints = ",".join(each.client_listen for each in options)
-    pids: list[int] = []
+    processes: list[Fork] = []
     syncs_s = _syncs_s(chance)
 
     def power_on() -> None:
         for each in options:
             disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
-            pids.append(zygote.start(StartNode(each, disk), path / f"{each.name}.log"))
+            processes.append(start_process(StartNode(each, disk), path / f"{each.name}.log"))
 
     def power_off() -> None:
-        gone = chance.sample(pids, len(pids))
-        pids.clear()
-        zygote.kill(gone)
+        gone = chance.sample(processes, len(processes))
+        processes.clear()
+        kill_together(gone)
 
     async def look(number: int) -> None:
         async with kvstore.connect(endpoints, timeout_s=PATIENCE_S) as reader:
@@ -187,17 +180,15 @@ def show_logs(path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-async def test_a_cluster_keeps_acknowledged_writes_after_a_power_loss(
-    zygote: Zygote, tmp_path: Path, nodes: int
-) -> None:
+async def test_a_cluster_keeps_acknowledged_writes_after_a_power_loss(tmp_path: Path, nodes: int) -> None:
     began = time.monotonic()
-    ledger = await lose_power_of_a_cluster(zygote, tmp_path, nodes, ROUNDS)
+    ledger = await lose_power_of_a_cluster(tmp_path, nodes, ROUNDS)
     say(f"{nodes} nodes", ledger, began)
 
 
-async def test_the_check_finds_lost_writes_of_a_cluster_without_syncs(zygote: Zygote, tmp_path: Path) -> None:
+async def test_the_check_finds_lost_writes_of_a_cluster_without_syncs(tmp_path: Path) -> None:
     with pytest.raises(Lost, match=LOSSES):
-        await lose_power_of_a_cluster(zygote, tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
+        await lose_power_of_a_cluster(tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
 # --- an embedded store ------------------------------------------------------------------------------------------------
@@ -206,11 +197,11 @@ async def test_the_check_finds_lost_writes_of_a_cluster_without_syncs(zygote: Zy
 class EmbeddedRun:
     """One run of an embedded store's process, as seen through its reports."""
 
-    def __init__(self, zygote: Zygote, path: Path, number: int, disk: Disk) -> None:
+    def __init__(self, path: Path, number: int, disk: Disk) -> None:
         self._reading, writing = os.pipe()
         try:
             command = StartEmbedded(str(path / "data"), f"round{number}", disk)
-            self.pid = zygote.start(command, path / "embedded.log", writing)
+            self.process = start_process(command, path / "embedded.log", writing)
         finally:
             os.close(writing)
 
@@ -239,15 +230,13 @@ class EmbeddedRun:
             transport.close()
 
 
-async def lose_power_of_an_embedded_store(
-    zygote: Zygote, path: Path, rounds: int, *, sync_does_nothing: bool = False
-) -> Ledger:
+async def lose_power_of_an_embedded_store(path: Path, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
     """Raises `Lost`. The process of each round checks the rounds before it, so one more than `rounds` is started."""
     chance, ledger = Random("power loss of an embedded store"), Ledger()
     syncs_s = _syncs_s(chance)
     for number in range(rounds + 1):
         disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
-        run, serving = EmbeddedRun(zygote, path, number, disk), asyncio.Event()
+        run, serving = EmbeddedRun(path, number, disk), asyncio.Event()
         following = asyncio.create_task(run.follow(ledger, number, serving))
         try:
             await asyncio.wait(
@@ -263,21 +252,21 @@ async def lose_power_of_an_embedded_store(
             show_logs(path)
             raise
         finally:
-            zygote.kill([run.pid])
+            kill_together([run.process])
             await asyncio.wait([following])
         following.result()
     return ledger
 
 
-async def test_an_embedded_store_keeps_acknowledged_writes_after_a_power_loss(zygote: Zygote, tmp_path: Path) -> None:
+async def test_an_embedded_store_keeps_acknowledged_writes_after_a_power_loss(tmp_path: Path) -> None:
     began = time.monotonic()
-    ledger = await lose_power_of_an_embedded_store(zygote, tmp_path, ROUNDS)
+    ledger = await lose_power_of_an_embedded_store(tmp_path, ROUNDS)
     say("embedded", ledger, began)
 
 
-async def test_the_check_finds_lost_writes_of_a_store_without_syncs(zygote: Zygote, tmp_path: Path) -> None:
+async def test_the_check_finds_lost_writes_of_a_store_without_syncs(tmp_path: Path) -> None:
     with pytest.raises(Lost, match=LOSSES):
-        await lose_power_of_an_embedded_store(zygote, tmp_path, CONTROL_ROUNDS, sync_does_nothing=True)
+        await lose_power_of_an_embedded_store(tmp_path, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
 def say(what: str, ledger: Ledger, began: float) -> None:

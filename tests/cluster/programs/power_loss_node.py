@@ -1,12 +1,4 @@
-"""Processes for which a SIGKILL is a power loss, and the zygote that starts them quickly.
-
-The zygote is a process that has imported everything, but runs nothing: no loop, no thread, no RocksDB. For each start
-it forks. The child becomes a node or an embedded store after 20 ms instead of 600 ms. The zygote also kills its
-children, all within microseconds, and waits until they are gone. When the process of the test ends, the zygote and all
-its children end as well.
-
-`Zygote` is the test's side. `python -m tests.cluster.programs.power_loss_node FD` is the zygote itself, which answers
-each packet with one packet.
+"""Processes for which a SIGKILL is a power loss. Tests call `start_process` and `kill_together`.
 
 A node is the real one (`run_node`) with `PowerLossFiles`. An embedded store is opened, reports all its content, and
 then writes until it is killed. It reports each write before it tries it, and again after the acknowledgement.
@@ -19,15 +11,11 @@ import base64
 import gc
 import os
 import signal
-import socket
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random, SystemRandom
-from types import TracebackType
-from typing import Any, NoReturn, Union
 
 import msgspec
 import uvloop
@@ -42,12 +30,12 @@ from kvstore.system.env import Environment, File, Files, LoopScheduler, SystemCl
 from tests.cluster.histories import everything, write
 from tests.cluster.programs.small_limits import use_small_limits
 from tests.support.fakes.power_loss import PowerLossFile, PowerLossFiles
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.forks import Fork
+from tests.support.rig.process import python
 
 ROOT = Path(__file__).parents[3]
 EMBEDDED_WRITERS = 8
-_PACKET_BYTES_MAX = 64 * 1024
-# The zygote only forks and waits. If it does not answer for a minute, it is gone, or the machine is stuck.
-_RESPONSE_S = 60.0
 
 
 class Disk(Struct, frozen=True, kw_only=True):
@@ -71,119 +59,40 @@ class StartEmbedded(Struct, frozen=True, tag=True):
     disk: Disk
 
 
-class Kill(Struct, frozen=True, tag=True):
-    pids: list[int]
-
-
-Command = Union[StartNode, StartEmbedded, Kill]
-
-
 # --- the side of the test ---------------------------------------------------------------------------------------------
 
 
-class Zygote:
-    """Starts and kills processes. A context manager. Its calls wait for the zygote, which takes milliseconds."""
-
-    def __enter__(self) -> Zygote:
-        self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_RESPONSE_S)
-        with other:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, str(other.fileno())],
-                cwd=ROOT,
-                stdin=subprocess.PIPE,  # the nodes end when this pipe closes
-                pass_fds=[other.fileno()],
-                start_new_session=True,
-            )
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._socket.close()
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        self._process.wait(_RESPONSE_S)
-
-    def start(self, command: StartNode | StartEmbedded, log_path: Path, report: int | None = None) -> int:
-        """Start a process that logs to a file. Return its pid. `report`: the descriptor for the
-        reports of an embedded store."""
-        with log_path.open("ab") as log:
-            fds = [log.fileno()] if report is None else [log.fileno(), report]
-            return int(self._ask(command, fds))
-
-    def kill(self, pids: Sequence[int]) -> None:
-        """Send SIGKILL to all of them in this order, and wait until they are gone. AssertionError
-        if one was dead before."""
-        assert self._ask(Kill(list(pids)), []) == [signal.SIGKILL] * len(pids), "a process ended before it was killed"
-
-    def _ask(self, command: Command, fds: list[int]) -> Any:
-        socket.send_fds(self._socket, [msgspec.msgpack.encode(command)], fds)
-        response = self._socket.recv(_PACKET_BYTES_MAX)
-        assert response, "the zygote is gone"
-        return msgspec.msgpack.decode(response)
+def start_process(command: StartNode | StartEmbedded, log_path: Path, report: int | None = None) -> Fork:
+    """Start a process that logs to a file. An embedded store writes its reports to the descriptor `report`."""
+    arguments = python(__name__, msgspec.json.encode(command).decode())
+    with log_path.open("ab") as log, open(os.devnull, "rb") as empty:
+        stdout = log.fileno() if report is None else report
+        return Fork(arguments, cwd=ROOT, env=os.environ, stdin=empty.fileno(), stdout=stdout, stderr=log.fileno())
 
 
-# --- the zygote -------------------------------------------------------------------------------------------------------
-
-
-def main() -> None:
-    control = socket.socket(fileno=int(sys.argv[1]))
-    decoder = msgspec.msgpack.Decoder[Command](Command)
-    children: set[int] = set()
-    gc.freeze()
-    while True:
-        packet, fds, _, _ = socket.recv_fds(control, _PACKET_BYTES_MAX, 2)
-        if not packet:
-            _kill(list(children))
-            return
-        command = decoder.decode(packet)
-        if isinstance(command, Kill):
-            statuses = _kill(command.pids)
-            children.difference_update(command.pids)
-            control.send(msgspec.msgpack.encode(statuses))
-            continue
-        child = os.fork()
-        if child == 0:
-            control.close()
-            _run(command, fds)
-        for fd in fds:
-            os.close(fd)
-        children.add(child)
-        control.send(msgspec.msgpack.encode(child))
-
-
-def _kill(pids: list[int]) -> list[int]:
-    """Return their exit statuses: the number of the signal, or the exit code times 256."""
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)  # a process that died by itself still exists until it is waited for
-    return [os.waitpid(pid, 0)[1] for pid in pids]
-
-
-def _run(command: StartNode | StartEmbedded, fds: list[int]) -> NoReturn:
-    """Do the work of a child, to its end."""
-    code = 1
-    try:
-        os.dup2(fds[0], sys.stdout.fileno())
-        os.dup2(fds[0], sys.stderr.fileno())
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
-        gc.set_threshold(*GC_THRESHOLDS)
-        if command.disk.small_limits:
-            use_small_limits()
-        files = _files(command.disk)
-        if isinstance(command, StartNode):
-            uvloop.run(_serve(command.options, files))
-        else:
-            uvloop.run(_write_embedded(command, files, fds[1]))
-        code = 0
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
-    finally:
-        sys.stderr.flush()
-        os._exit(code)
+def kill_together(processes: Sequence[Fork]) -> None:
+    """Kill the processes in this order and wait for them. Raises AssertionError if one had already exited."""
+    # Nothing happens between the signals, so that the last node has no time to finish a sync.
+    for pid in [process.pid for process in processes if process.poll() is None]:
+        os.kill(pid, signal.SIGKILL)
+    codes = [process.wait(PATIENCE_S) for process in processes]
+    assert codes == [-signal.SIGKILL] * len(processes), "a process ended before it was killed"
 
 
 # --- in the children --------------------------------------------------------------------------------------------------
+
+
+def main() -> None:
+    command = msgspec.json.decode(sys.argv[1], type=StartNode | StartEmbedded)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.set_threshold(*GC_THRESHOLDS)
+    if command.disk.small_limits:
+        use_small_limits()
+    files = _files(command.disk)
+    if isinstance(command, StartNode):
+        uvloop.run(_serve(command.options, files))
+    else:
+        uvloop.run(_write_embedded(command, files, sys.stdout.fileno()))
 
 
 class _SlowFile(PowerLossFile):
@@ -216,7 +125,7 @@ async def _serve(options: ServerOptions, files: Files) -> None:
         return Environment(SystemClock(), SystemRandom(), LoopScheduler(loop), TcpNetwork(loop), files)
 
     log = server_log(options.name, "json", "info")
-    await run_node(options, log, environment_factory=environment, parent_pipe=True)
+    await run_node(options, log, environment_factory=environment)
 
 
 class _PowerLossEmbedded(EmbeddedClient):

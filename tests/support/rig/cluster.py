@@ -22,6 +22,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from types import TracebackType
 
 import kvstore
@@ -33,7 +34,7 @@ from kvstore.system.tls.certificates import CertificateFiles, client_context
 from kvstore.unstable import NodeStatus
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.process import Process, python
+from tests.support.rig.process import Process, launch, python
 
 ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
@@ -338,17 +339,21 @@ async def run_command(
     """Run a `kvstore` command to its end. Return (exit code, stdout, stderr). Raises TimeoutError.
 
     `inside` is a command that runs another one elsewhere, such as `ip netns exec NAME`."""
-    process = await asyncio.create_subprocess_exec(
-        *inside, *python(main, *arguments),
-        cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    try:
-        async with asyncio.timeout(within_s):
-            out, err = await process.communicate(stdin)
-    finally:
-        if process.returncode is None:
+    with TemporaryFile() as source, TemporaryFile() as out, TemporaryFile() as err:
+        source.write(stdin)
+        source.seek(0)
+        process = launch(
+            [*inside, *python(main, *arguments)],
+            cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
+            stdin=source.fileno(), stdout=out.fileno(), stderr=err.fileno(),
+        )  # fmt: skip
+        try:
+            async with asyncio.timeout(within_s):
+                while (code := process.poll()) is None:
+                    await asyncio.sleep(_POLL_S)
+        finally:
             process.kill()
-            await process.wait()
-    assert process.returncode is not None
-    return process.returncode, out.decode(errors="surrogateescape"), err.decode(errors="surrogateescape")
+            process.wait(PATIENCE_S)
+        out.seek(0)
+        err.seek(0)
+        return code, out.read().decode(errors="surrogateescape"), err.read().decode(errors="surrogateescape")

@@ -18,10 +18,11 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
+from tests.support.rig.forks import Fork, can_fork
 
 _T = TypeVar("_T")
 _POLL_S = 0.02  # short compared with every start, which takes 0.3 s and more
@@ -40,6 +41,17 @@ def python(module: str, *arguments: str) -> list[str]:
 def limited(command: list[str], descriptors_max: int) -> list[str]:
     """Return `command` as it would run after `ulimit -n`. 0: no limit of its own."""
     return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
+
+
+def launch(
+    command: Sequence[str], *, cwd: Path, user: str | None = None, start_new_session: bool = True, **options: Any
+) -> subprocess.Popen[bytes] | Fork:
+    """Start a command, by forking if possible. `options` are the environment and the streams, as for `Fork`."""
+    if user is None and start_new_session and can_fork(command, cwd):
+        return Fork(command, cwd=cwd, **options)
+    if user is not None:
+        options |= {"user": user, "group": user, "extra_groups": []}
+    return subprocess.Popen(command, cwd=cwd, start_new_session=start_new_session, **options)
 
 
 class Process:
@@ -68,7 +80,7 @@ class Process:
         self.environment = dict(environment or {})
         self.directory = directory
         self.descriptors_max = 0
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | Fork | None = None
         self._user = user
         self._log_from = 0
 
@@ -90,18 +102,16 @@ class Process:
         environment = {**os.environ, **self.environment}
         with self.log_path.open("ab") as log:
             self._log_from = log.tell()
-            self.process = subprocess.Popen(
+            self.process = launch(
                 limited(self.command, self.descriptors_max),
                 cwd=self.directory or outside,
                 env={name: value for name, value in environment.items() if value is not None},
                 # The pipe closes when we end, even if we are killed. A program with `--with-parent` then ends as well.
                 stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
+                stdout=log.fileno(),
+                stderr=log.fileno(),
                 start_new_session=self.has_own_session,
                 user=self._user,
-                group=self._user,
-                extra_groups=[] if self._user else None,
             )
         return self
 
