@@ -22,7 +22,7 @@ help:
 	@echo "  make shop RESTORE=DIR restore ./my-shop from its backups. Add KEYS=FILE, and optionally AT=2030-01-31T13:00:00Z"
 	@echo "                        Add TRIAL=1 to rehearse with a copy that has emails, webhooks, payments and backups disabled"
 	@echo "  make check            run lint, type checks and the tests nearest to your change (usually under a minute)"
-	@echo "  make test             run lint, type checks and all tests except those in tests/long.txt"
+	@echo "  make test             run lint, type checks and all tests except those marked slow"
 	@echo "  make docs             build the documentation and the Python API reference in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
@@ -108,14 +108,14 @@ check: lint
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
 # once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
 # If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
-LEFT_OUT := $(if $(LONG_TESTS),,$(shell sed -n -e "s/^tests.*::.*/--deselect='&'/p" -e "s/^tests/--ignore=&/p" tests/long.txt))
-SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(LEFT_OUT)
+SELECTED := $(if $(LONG_TESTS),-m '')
+SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED)
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 3 lint _compile-tests _clusters
 	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
 	    $(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
-	@test -n "$(LONG_TESTS)" || echo "The tests of tests/long.txt have not run. To run all: make verify NAME=test-long"
+	@test -n "$(LONG_TESTS)" || echo "Tests marked slow have not run. To run all: make verify NAME=test-long"
 
 _clusters:
 	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"
@@ -123,7 +123,7 @@ _clusters:
 
 # Without this, each worker of pytest would compile all tests.
 _compile-tests:
-	@$(BIN)/python -m pytest --collect-only -qq $(LEFT_OUT) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+	@$(BIN)/python -m pytest --collect-only -qq $(SELECTED) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
 
 docs: $(VENV)/installed-to-test
 	@echo "sphinx-build"

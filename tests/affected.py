@@ -93,13 +93,18 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
 
 class Budget:
     """A pytest plugin that skips and counts the remaining tests once the time is up, except those in `edited` files.
-    The time begins with the first test."""
+    The time begins with the first test. Slow tests run only in `edited` files."""
 
     def __init__(self, seconds: float, edited: Container[str]) -> None:
         self._seconds = seconds
         self._edited = edited
         self._ends_s: float | None = None
         self.left_out: Counter[str] = Counter()
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        slow = [item for item in items if item.get_closest_marker("slow") and name_of(item.path) not in self._edited]
+        config.hook.pytest_deselected(items=slow)
+        items[:] = [item for item in items if item not in slow]
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
@@ -130,7 +135,7 @@ def main(arguments: list[str]) -> int:
         print("No test is near. `make test` runs all.")
         return 0
     budget = Budget(options.seconds, edited)
-    status = pytest.main(["-q", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
+    status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
     for why, left_out in {
         f"{options.seconds:g} s are over": list(budget.left_out),
         "further away": further,
@@ -139,7 +144,7 @@ def main(arguments: list[str]) -> int:
         if left_out:
             more = f" and {len(left_out) - 3} more" if len(left_out) > 3 else ""
             print(f"left out ({why}): {' '.join(left_out[:3])}{more}")
-    return int(status)
+    return 0 if status == pytest.ExitCode.NO_TESTS_COLLECTED else int(status)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-# Runs `make test` on each push, and the randomised campaigns every night. Each campaign picks a new seed and prints it.
-# This workflow passes actionlint, but it has not yet run on GitHub.
+# Runs `make test` on each push, the slow tests after each merge, and the randomised campaigns every night.
+# Each campaign picks a new seed and prints it. This workflow has not yet run on GitHub.
 # Its container cannot create namespaces, so it skips the tests that need them, such as the commands of docs/design.md.
 name: Tests
 
@@ -28,23 +28,24 @@ jobs:
       matrix:
         # The empty name stands for `make test`.
         campaign: >-
-          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
+          ${{ fromJSON(github.event_name == 'push' && github.ref == 'refs/heads/main' && '["", "test-long"]'
+          || (github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
           || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "test-long"]') }}
     steps:
       - name: Install Debian's packages
         run: |
           apt-get update -q
           apt-get install -q -y --no-install-recommends ca-certificates curl git make openssl procps python3-venv
-          # Tests that need these programs are skipped without them.
-          apt-get install -q -y --no-install-recommends age caddy jq nginx-light prometheus redis-server
+          # Slow tests that need these programs are skipped without them.
+          apt-get install -q -y --no-install-recommends age jq
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # some tests read earlier commits
           persist-credentials: false
-      - run: make browser-deps
+      - run: .ci/install-programs
       - if: ${{ !matrix.campaign }}
-        run: make test
+        run: .ci/run
       - if: ${{ matrix.campaign }}
         run: make verify NAME=${{ matrix.campaign }}
       - name: Keep the logs and the seed of a failed campaign

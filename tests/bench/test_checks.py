@@ -17,6 +17,8 @@ from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
 from tests.support.imports import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_acknowledged_order_must_take_one_unit() -> None:
     check_taken("x", taken=100, answered=100)

@@ -16,6 +16,8 @@ from bench.crowd.measure import count_unconfirmed
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
 from tests.support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
 _BUTTONS = {"/product": "Add to cart", "/cart": "Go to checkout", "/checkout": "Order and pay"}
 _NEXT = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}

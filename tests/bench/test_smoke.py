@@ -20,6 +20,8 @@ from bench.scale_out.quota import Quota
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process, python
 
+pytestmark = pytest.mark.slow
+
 _TIMEOUT_S = 600.0  # shorter than the time limit of a test, so that a hanging command is reported with its output
 _SMALLEST = {
     "core": "--quick --brief --peers none --keys 50 --window 0.5",

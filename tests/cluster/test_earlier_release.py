@@ -119,6 +119,7 @@ async def keys_of(kv: kvstore.Client) -> list[bytes]:
     return [record.key async for record in kv.scan(prefix=b"") if record.value == record.key]
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: Cluster) -> None:
     """n3 stops two writes before the others. It must get a snapshot, because nobody can replay these writes."""
     await write(cluster, "a")
@@ -159,6 +160,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
         assert await keys_of(kv) == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not CHECKOUT, reason="`make verify NAME=upgrade` runs it")
 async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -> None:
     path, store, (users_port, orders_port) = cluster.path, cluster.endpoints, free_ports(2)

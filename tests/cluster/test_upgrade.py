@@ -151,6 +151,7 @@ async def new_requests_wait(kv: Client) -> None:
     await until(refused, PATIENCE_S, "the request waits for the new version")
 
 
+@pytest.mark.slow
 async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Path) -> None:
     async with MixedCluster(tmp_path) as cluster, cluster.client() as kv:
         load = Load(kv)
@@ -183,6 +184,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await kv.put(b"on", b"")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not RELEASE, reason="`make verify NAME=upgrade` runs it")
 async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
@@ -221,6 +223,7 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         assert "data_format_newer" in cluster.nodes["n1"].log()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not LATEST_RELEASE, reason="`make verify NAME=upgrade` runs it")
 async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     cluster = ReleaseCluster(tmp_path)
@@ -267,6 +270,7 @@ async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: 
         await until_version(cluster, NEXT_VERSION)
 
 
+@pytest.mark.slow
 async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path) -> None:
     with (tmp_path / "backup").open("wb") as file:
         writer = BackupWriter(file)

@@ -93,6 +93,7 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
         assert order["id"] != placed["id"]
 
 
+@pytest.mark.slow
 async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
     processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
@@ -204,6 +205,7 @@ async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_
     assert "\n10\n" not in said
 
 
+@pytest.mark.slow
 async def test_data_that_do_not_fit_are_refused_in_one_sentence(tmp_path: Path) -> None:
     async def said(stores: int) -> str:
         async with running(tmp_path, "demo: true\nusers-store: exec sleep 600\n", f"--stores={stores}") as process:

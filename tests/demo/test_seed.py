@@ -223,6 +223,7 @@ async def test_a_password_that_is_too_weak_is_refused(store: kvstore.Client, pas
     assert await keys(store, b"users/user/") == []
 
 
+@pytest.mark.slow
 async def test_the_command(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster:
         arguments = ("seed", "--endpoints", cluster.endpoints, "--products", "12", "--users", "10")

@@ -141,6 +141,7 @@ async def replay(kv: Client) -> None:
             await anext(watch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "reachable", "times", "costly"),
     [
@@ -236,6 +237,7 @@ def test_requests_that_come_together_with_the_hello_wait_too(cluster: Slow) -> N
     assert cluster.kept(lambda: other.put(b"k", b"v"), connect) > 1 / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [{}, {"puts": False}, {"from_revision": 2**40}])
 def test_a_key_keeps_a_third_beside_many_watches_of_it(cluster: Slow, wanted: dict[str, Any]) -> None:
     other = cluster.key("other")
@@ -292,6 +294,7 @@ def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Sl
 # --- the gateway ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("connections", "pipelined"), [(1, 80), (80, 1)])
 def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
     cluster: Slow, monkeypatch: pytest.MonkeyPatch, connections: int, pipelined: int

@@ -18,8 +18,10 @@ from tests.support.imports import ROOT
 NEAR = "tests/test_demo.py"
 # Tests in this folder are left out unless they were edited.
 EDITED = "tests/cluster/test_edited.py"
+SLOW = "import pytest\n@pytest.mark.slow\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_committed", "expected"),
     [
@@ -39,12 +41,12 @@ def test_a_broken_test_file_fails_the_check(
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
     (tmp_path / EDITED).write_text("def test_good(): pass\n")
-    (tmp_path / NEAR).write_text("import tests.helper\ndef test_near(): pass\n")
+    (tmp_path / NEAR).write_text(f"import tests.helper\ndef test_near(): pass\n{SLOW}def test_slow(): pass\n")
     git(tmp_path, "init", "-q")
     commit(tmp_path)
 
     (tmp_path / "tests/helper.py").touch()
-    (tmp_path / EDITED).write_text("def test_broken(): assert False\ndef test_good(): pass\n")
+    (tmp_path / EDITED).write_text(f"{SLOW}def test_broken(): assert False\ndef test_good(): pass\n")
     if is_committed:
         commit(tmp_path)
         (tmp_path / "notes.txt").touch()

@@ -32,6 +32,7 @@ def test_the_translation_has_the_same_commands_and_names_the_same_code() -> None
     assert code_spans(TRANSLATION) == code_spans(PAGE)
 
 
+@pytest.mark.slow
 def test_the_commands_print_the_shown_output(tmp_path: Path) -> None:
     output = tmp_path / "output.txt"
     with isolated_shell(tmp_path, "curl", "jq") as shell:

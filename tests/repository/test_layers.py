@@ -159,6 +159,7 @@ def test_no_layer_of_orders_imports_a_higher_one() -> None:
             assert layer(module) <= layer(name), f"{name} imports {module}, which is in a higher layer"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", ["users", "orders", "pages"])
 def test_a_service_loads_no_other_one(service: str) -> None:
     """The test of the layers reads all import statements. This one runs the command and loads each module. It also

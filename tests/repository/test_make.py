@@ -1,5 +1,4 @@
-"""Pages, comments and messages name only targets of the Makefile, and campaigns of `make verify`, that exist.
-tests/long.txt names only tests that exist."""
+"""Pages, comments and messages name only targets of the Makefile, and campaigns of `make verify`, that exist."""
 
 from __future__ import annotations
 
@@ -12,23 +11,18 @@ from tests.support.imports import ROOT
 # A command stands in backticks or quotes, at the start of a line, after a colon, or after a part of a shell command.
 _COMMAND = re.compile(r"""(?:[`"']|^ *|: |\|\| |&& |exec |busy |=1 )make ([a-z][a-z-]*)(?=[`"']| +#| +[A-Z]+=|$)""")
 _NAMES = re.compile(r"make verify NAME=(?:'([^']*)'|([\w-]+))")
-MENTIONS = [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlines() if "CHANGELOG.md:" not in line]
+
+
+def mentions() -> list[str]:
+    return [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlines() if "CHANGELOG.md:" not in line]
 
 
 def test_each_named_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    assert [one for one in MENTIONS if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
+    assert [one for one in mentions() if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
     assert len(targets) <= 14, "a campaign belongs in tests/campaigns/verify/campaigns.py, and needs no target"
 
 
 def test_each_named_campaign_exists() -> None:
     names = {*CAMPAIGNS, *GROUPS, "--help"}
-    assert [one for one in MENTIONS for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []
-
-
-def test_each_line_of_the_long_tests_names_a_path_or_a_test() -> None:
-    """pytest ignores a line that matches nothing. A line that matches a second test would hide that one too."""
-    for line in re.findall(r"^[^#\n].*", (ROOT / "tests/long.txt").read_text(), re.MULTILINE):
-        file, _, test = line.partition("[")[0].partition("::")
-        assert (ROOT / file).exists(), line
-        assert not test or (ROOT / file).read_text().count(f"def {test}") == 1, line
+    assert [one for one in mentions() for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []

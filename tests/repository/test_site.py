@@ -10,31 +10,35 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
 
-FILES = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout.split()
-PAGES = [name for name in FILES if name.endswith(".md")]
 # Files that commands write, and a file of the reader.
 NOT_OURS = ("build/", "myapp/")
 
 
+def tracked(pattern: str) -> list[str]:
+    return git(ROOT, "ls-files", pattern).splitlines()
+
+
 def test_the_pages_name_only_files_that_exist() -> None:
     """A page may leave out the first folders: `raft/guard.py`."""
-    ends = {name[at:] for name in FILES for at in (0, *(slash.end() for slash in re.finditer("/", name)))}
-    for page in PAGES:
+    ends = {name[at:] for name in tracked("*") for at in (0, *(slash.end() for slash in re.finditer("/", name)))}
+    for page in tracked("*.md"):
         text = (ROOT / page).read_text(encoding="utf-8")
         named = set(re.findall(r"`([\w./-]+\.(?:py|toml|md|svg))\b[^`]*`", text))
         missing = {name for name in named - ends if not name.startswith(NOT_OURS)}
         assert missing == set(), f"{page} names files that are not there"
 
 
+@pytest.mark.slow
 def test_the_site_has_all_pages_and_needs_no_network(tmp_path: Path) -> None:
     """The build itself fails if a link is broken, a table cannot be made, or a page is missing in docs/README.md."""
     pytest.importorskip("sphinx", reason="`make` installs it")
     command = [sys.executable, "-m", "sphinx", "-q", "--fail-on-warning", "--keep-going", "-c", "docs/site", "."]
     built = subprocess.run([*command, str(tmp_path)], cwd=ROOT, capture_output=True, text=True)
     assert built.returncode == 0, built.stderr
-    assert {name for name in PAGES if not (tmp_path / name).with_suffix(".html").exists()} == set()
+    assert {name for name in tracked("*.md") if not (tmp_path / name).with_suffix(".html").exists()} == set()
     assert (tmp_path / "searchindex.js").exists()
     for page in tmp_path.rglob("*.html"):
         loaded = re.findall(r"<(?:script|link|img)\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^\"]*", page.read_text())

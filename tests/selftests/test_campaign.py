@@ -14,6 +14,8 @@ import pytest
 
 from tests.campaigns.runner import Campaign, Promise, option, together
 
+pytestmark = pytest.mark.slow
+
 
 class Options(msgspec.Struct, frozen=True):
     end: Annotated[Literal["well", "found", "missed", "crash", "signal"], option("how it ends")] = "well"

@@ -12,6 +12,8 @@ from tests.campaigns.drill.buyers import Order, Waited, waited
 from tests.campaigns.drill.traces import Trace, Traces
 from tests.campaigns.drill.wires import is_tls, streams_of
 
+pytestmark = pytest.mark.slow
+
 HERE, THERE = "10.77.0.1", "10.77.0.2"
 
 

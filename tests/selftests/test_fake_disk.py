@@ -19,6 +19,8 @@ from tests.support.fakes.files import (
 )
 from tests.support.fakes.inode import HELD_ZEROES_BYTES
 
+pytestmark = pytest.mark.slow
+
 
 def create(files: FaultyFiles, path: str, content: bytes = b"") -> FaultyFile:
     files.make_dirs(path.rpartition("/")[0])

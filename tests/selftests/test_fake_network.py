@@ -15,6 +15,8 @@ import pytest
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.virtual_time import CANCELLED_MAX
 
+pytestmark = pytest.mark.slow
+
 # --- time -------------------------------------------------------------------------------------------------------------
 
 

@@ -15,6 +15,8 @@ from tests.campaigns.simulation.report.mutation_table import (
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RAISED
 
+pytestmark = pytest.mark.slow
+
 EARLY, LATE, NEVER, RAISES = (
     Mutant(name, "G1a", lambda _patches: None) for name in ("early", "late", "never", "raises")
 )

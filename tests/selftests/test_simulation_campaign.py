@@ -32,6 +32,8 @@ from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, outcomes
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

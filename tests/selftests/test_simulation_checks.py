@@ -47,6 +47,8 @@ from tests.kvstore.raft.fixtures import Answer, configuration, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, keep_random
 from tests.support.fakes.storage import MemoryDisk
 
+pytestmark = pytest.mark.slow
+
 # --- a healthy cluster ------------------------------------------------------------------------------------------------
 
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.raft.wire.messages import RequestVote
 from tests.campaigns.simulation.checks.checked_cluster import running, say, violates
 from tests.kvstore.raft.fixtures import Answer
+
+pytestmark = pytest.mark.slow
 
 
 def test_cuts_crashes_and_transfers_break_no_rule() -> None:

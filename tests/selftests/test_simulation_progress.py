@@ -21,6 +21,8 @@ from tests.campaigns.simulation.faults import lost_tails
 from tests.campaigns.simulation.faults.nemesis import Nemesis
 from tests.campaigns.simulation.report.outcome import Options, Outcome
 
+pytestmark = pytest.mark.slow
+
 Script = Callable[[World, Machine, Machine, Machine], Awaitable[None]]
 Play = Callable[..., Outcome]
 

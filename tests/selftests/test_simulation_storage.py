@@ -13,6 +13,8 @@ from kvstore.state.storage.storage import Storage, StorageFailed
 from tests.campaigns.simulation.cluster.storage import CHECKPOINT_PARTS, PARTS_MAX, FileStorage
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything, keep_random
 
+pytestmark = pytest.mark.slow
+
 
 def put(storage: Storage, *keys: bytes, value: bytes = b"value") -> None:
     batch = storage.batch()

@@ -195,6 +195,7 @@ async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Sh
     await at.did(admin, "DELETE", f"/{damaged['id']}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", Service)
 async def test_the_clean_up_after_a_break_in_removes_a_hidden_subscription(shop: Shop, service: Service) -> None:
     """An intruder who can write to the store hides a subscription from the API by deleting its progress."""

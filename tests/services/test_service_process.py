@@ -60,6 +60,7 @@ async def test_without_a_store_a_service_is_alive_but_not_ready(tmp_path: Path) 
         assert await orders.terminate() == 0
 
 
+@pytest.mark.slow
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     (nobody,) = free_ports(1)
     async with ServiceProcess("orders", f"127.0.0.1:{nobody}", tmp_path, wait_for="/livez") as orders:
@@ -80,6 +81,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_several_workers_on_one_port(tmp_path: Path) -> None:
     (metrics_port,) = free_ports(1)
     options = ("--workers", "3", "--metrics-port", str(metrics_port))
@@ -122,6 +124,7 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
         assert not any(is_alive(pid) for pid in second)
 
 
+@pytest.mark.slow
 async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
     (nobody,) = free_ports(1)
     endpoints = f"127.0.0.1:{nobody}"
@@ -154,12 +157,14 @@ async def test_a_public_address_needs_insecure(service: str, option: str) -> Non
     assert "--insecure" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--workers=1", "--workers=2"])
 async def test_metrics_need_a_port_of_their_own(option: str) -> None:
     code, output = await command("orders", "--port", "8002", "--metrics-port", "8002", option)
     assert (code, "choose another --metrics-port" in output) == (1, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("endpoints", ["", "nonsense", "127.0.0.1:99999"])
 async def test_invalid_endpoints_are_refused(endpoints: str) -> None:
     code, output = await command("orders", "--port", "0", "--endpoints", endpoints)
@@ -167,6 +172,7 @@ async def test_invalid_endpoints_are_refused(endpoints: str) -> None:
     assert "Traceback" not in output
 
 
+@pytest.mark.slow
 async def test_create_staff(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, nodes=1) as cluster,

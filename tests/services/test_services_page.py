@@ -47,6 +47,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         yield shop
 
 
+@pytest.mark.slow
 async def test_every_curl_line_gets_the_response_that_the_page_shows(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +66,7 @@ def test_the_page_about_events_has_every_type() -> None:
     assert set(re.findall(r"`([a-z]+\.[a-z_]+)`", table)) == {*ORDER_TYPES, *USER_TYPES}
 
 
+@pytest.mark.slow
 async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> None:
     """Only up to the first stream, because by then the stand-in has shown everything that it can do."""
     shell = await _shell(store, paid, tmp_path, None)

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from typing import get_args
 
+import pytest
+
 from kvstore.protocol import model
 from kvstore.redis.internal.listings import LISTED
 from kvstore.redis.run import COMMANDS
@@ -19,6 +21,7 @@ def test_every_command_and_every_kind_of_request_has_inputs() -> None:
     assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds}
 
 
+@pytest.mark.slow
 def test_some_hostile_inputs_stay_within_the_limits() -> None:
     names = ["SINTERCARD", "ZINTER", "PFADD", "SORT", "KEYS", "LCS", "GEOSEARCH", "XREAD", "Txn", "Range"]
     command = [sys.executable, "-m", "tests.campaigns.costs", *names, "--minutes=0", "--scale=0.05", "--slack=10"]

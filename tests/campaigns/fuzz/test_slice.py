@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.campaigns.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
 from tests.campaigns.fuzz.shops import SERVICES, FuzzedShop
+
+pytestmark = pytest.mark.slow
 
 _PHASES = {"admin": "examples,coverage,fuzzing"}  # an admin reaches every operation
 _CALLERS = tuple(_PHASES)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.campaigns.hardships.hardships import Hardships, Options
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_program_goes_on_by_itself(tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ from tests.campaigns.redis_suites.flows import FLOWS, Target
 from tests.campaigns.redis_suites.flows.books.ledger import Ledger, Refused, Unknown
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", ["books", "redis", "redis-asyncio", "redis-lock", "flask"])
 async def test_a_program_works(tmp_path: Path, name: str) -> None:

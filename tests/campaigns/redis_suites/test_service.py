@@ -9,6 +9,8 @@ import pytest
 from tests.campaigns.redis_suites.service import WRK, run
 from tests.support.length import length
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.skipif(WRK is None, reason="wrk is not installed: apt install wrk")
 async def test_a_service_on_the_gateway_survives_the_leader(tmp_path: Path) -> None:

@@ -103,8 +103,9 @@ def main(arguments: list[str]) -> int:
     quiet = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
     quiet += ["-o", "console_output_style=classic"]
     timeout_s = 600 + int(seconds)
+    selected = ["-m", "", *(f"{ROOT}/tests/{test}" for test in tests)]  # includes the slow tests
     code = pytest.main(
-        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *(f"{ROOT}/tests/{test}" for test in tests)],
+        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *selected],
         plugins=[reporter],
     )
     if reporter.succeeded:

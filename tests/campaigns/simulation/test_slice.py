@@ -127,11 +127,13 @@ def test_nothing_is_violated(report: dict[str, Any]) -> None:
     assert all(floor["value"] >= floor["least"] for floor in each.values()), each
 
 
+@pytest.mark.slow
 def test_everything_that_a_campaign_counts_happened(reports: list[dict[str, Any]]) -> None:
     assert not (told := violations_in(reports)), told
     assert missing_in(reports) == ([], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "one",
     [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=12.0)],

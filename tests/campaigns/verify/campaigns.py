@@ -20,7 +20,7 @@ class Campaign(NamedTuple):
 
 
 _RUN = "python -m tests.campaigns"
-_PYTEST = "python -m pytest -q"
+_PYTEST = "python -m pytest -q -m ''"  # includes the slow tests
 _LIBRARIES = f"{_RUN}.redis_suites.libraries"
 
 

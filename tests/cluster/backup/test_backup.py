@@ -98,6 +98,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
         await cluster.converged()
 
 
+@pytest.mark.slow
 async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
@@ -132,6 +133,7 @@ async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -
         assert "unreachable" in out
 
 
+@pytest.mark.slow
 async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:

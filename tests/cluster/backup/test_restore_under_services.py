@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from services.shared.auth.ended_sessions import ended_of
 from services.shared.store.owners import Service
@@ -20,6 +21,8 @@ from tests.support.rig.shop import (
     Shop,
     command,
 )
+
+pytestmark = pytest.mark.slow
 
 
 async def shop_for_a_while(shop: Shop, seed: int) -> None:

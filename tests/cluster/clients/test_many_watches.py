@@ -16,9 +16,13 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from kvstore import Client
 from tests.support.patience import until
 from tests.support.rig.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 IS_FULL_RUN = "WATCHES" in os.environ
 NARROW = int(os.environ.get("WATCHES", 500))

@@ -15,6 +15,8 @@ from kvstore.system import sockets
 from kvstore.system.env import TcpNetwork
 from tests.support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.may_skip
+
 HERE, THERE = "10.213.7.1", "10.213.7.2"
 CLIENT = "import socket, sys; there = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 

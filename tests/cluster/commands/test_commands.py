@@ -36,6 +36,7 @@ def kv(cluster: Cluster) -> Run:
     return run
 
 
+@pytest.mark.slow
 async def test_put_get_del_and_range(kv: Run) -> None:
     assert (await kv("put", "a/1", "one"))[:2] == (0, "revision 1\n")
     assert (await kv("put", "a/2", "-", stdin=b"\xff\x00two"))[0] == 0
@@ -85,6 +86,7 @@ async def test_txn(kv: Run) -> None:
     assert "[out_of_range] (operation 0)" in err
 
 
+@pytest.mark.slow
 async def test_status_members_and_limits(kv: Run, cluster: Cluster) -> None:
     code, out, _ = await kv("status", "--digest", "-o", "json")
     (node,) = json.loads(out)
@@ -112,6 +114,7 @@ async def test_status_members_and_limits(kv: Run, cluster: Cluster) -> None:
     assert (code, "[member_unknown]" in err) == (1, True)
 
 
+@pytest.mark.slow
 async def test_leases(kv: Run) -> None:
     code, out, _ = await kv("lease", "grant", "60", "--id", "7", "-o", "json")
     assert (code, json.loads(out)) == (0, {"lease": 7, "ttl_ms": 60_000})
@@ -132,6 +135,7 @@ async def test_leases(kv: Run) -> None:
     assert (await kv("lease", "grant", "0.5"))[0] == 2
 
 
+@pytest.mark.slow
 async def test_a_command_under_a_lock(kv: Run, tmp_path: Path) -> None:
     show = ("sh", "-c", "echo $KVSTORE_LOCK_TOKEN; exit 7")
     code, out, _ = await kv("lock", "job", *show)
@@ -278,6 +282,7 @@ async def test_signals_that_nohup_ignores_stay_ignored(begin: Begin) -> None:
         assert await holder.end() == (128 + signal.SIGTERM, b"")
 
 
+@pytest.mark.slow
 async def test_the_watch_command_prints_changes(kv: Run) -> None:
     await kv("put", "a/1", "one")
     await kv("put", "a/1", "two")
@@ -309,6 +314,7 @@ async def test_the_watch_command_prints_changes(kv: Run) -> None:
         assert "invalid_range" in err
 
 
+@pytest.mark.slow
 async def test_without_a_majority_status_and_health_fail(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=3) as cluster:
 

@@ -21,6 +21,7 @@ NUMBERS = (0, -1, 1e-320, 1e308, float("nan"), float("inf"), 2**63, 2**64, 10**4
 TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "a-file", "a-file/below", None, 1, b"a")
 
 
+@pytest.mark.slow
 def test_a_slice_of_all_options() -> None:
     """All values pass through the checks of their option. `make verify` also runs all that these accept."""
     command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", KNOWN]

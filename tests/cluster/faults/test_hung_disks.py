@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from kvstore import Client, KvError
 from tests.cluster.programs.hanging_disk import IN_A_THREAD, MAIN, Disk
 from tests.support.patience import PATIENCE_S
@@ -51,6 +53,7 @@ async def test_health_names_a_leader_whose_disk_hangs_and_another_node_commits(t
         disk.recover()
 
 
+@pytest.mark.slow
 async def test_health_fails_if_all_nodes_respond_but_no_write_commits(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, writing(client):
         leader = await cluster.leader()

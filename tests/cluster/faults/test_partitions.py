@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 import kvstore
 from kvstore.protocol import codec
 from tests.campaigns.chaos.campaign import Chaos, Options
@@ -81,6 +83,7 @@ async def test_a_node_that_returns_from_a_partition_does_not_disturb_the_leader(
         assert (after.role, after.term) == ("leader", before.term)
 
 
+@pytest.mark.slow
 async def test_one_way_cuts_and_half_open_connections_lose_nothing(tmp_path: Path) -> None:
     faults = plan((LeaderUnheard, 1.5), (LeaderHearsNothing, 2.5), (FollowerOneWay, 1.5), (HalfOpen, 2.5))
     campaign = Chaos(Options(), tmp_path, plan=faults)

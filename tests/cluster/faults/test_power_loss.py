@@ -179,7 +179,7 @@ def show_logs(path: Path) -> None:
         print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
 
 
-@pytest.mark.parametrize("nodes", [1, 2, 3])
+@pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow), 3])
 async def test_a_cluster_keeps_acknowledged_writes_after_a_power_loss(tmp_path: Path, nodes: int) -> None:
     began = time.monotonic()
     ledger = await lose_power_of_a_cluster(tmp_path, nodes, ROUNDS)

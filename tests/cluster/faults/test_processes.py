@@ -109,6 +109,7 @@ class _Load:
         return self._written
 
 
+@pytest.mark.slow
 async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path) as cluster,
@@ -205,6 +206,7 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
         assert record is not None
 
 
+@pytest.mark.slow
 async def test_after_a_first_start_that_failed_a_corrected_one_succeeds(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, nodes=1)
     node = cluster.nodes["n1"]
@@ -252,6 +254,7 @@ async def test_a_node_with_a_damaged_log_refuses_to_start_and_names_the_place(tm
         assert segment.name in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -277,6 +280,7 @@ def dev(path: Path, *options: str) -> Process:
     return Process(path / "dev.log", python("kvstore.cli.main", "dev", "--data-dir", str(path / "data"), *options))
 
 
+@pytest.mark.slow
 async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Path) -> None:
     with dev(tmp_path, "--nodes", "3", "--base-port", str(free_base_port()), "--restart-after", "0.5") as process:
         process.wait_for_log("\nexport KVSTORE_URL=")
@@ -312,6 +316,7 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
         assert [path.name for path in made if path.exists() and path.stat().st_mode & 0o077] == []
 
 
+@pytest.mark.slow
 async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp_path: Path) -> None:
     base = str(free_base_port())
     with dev(tmp_path, "--nodes", "1", "--base-port", base) as process:

@@ -21,6 +21,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 from tests.support.rig.shop import SANDBOX_BOOKS, command, sandbox_variables
 
+pytestmark = pytest.mark.slow
+
 SALES = 5
 
 

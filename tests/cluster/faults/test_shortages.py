@@ -7,11 +7,14 @@ import resource
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 
 
+@pytest.mark.slow
 async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptors(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, main="tests.cluster.programs.small_limits")
     for node in cluster.nodes.values():

@@ -22,6 +22,7 @@ _RESTARTS = ((faults.KillAll, 0.2), (faults.KillMajority, 0.5), (faults.RollingR
 _MEMBERS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slice_", [_PAUSES + _CLIENTS, _RESTARTS, _MEMBERS], ids=["delays", "restarts", "members"])
 async def test_processes_and_members_change_under_load_and_nothing_is_lost(
     slice_: tuple[tuple[type[Fault], float], ...], tmp_path: Path
@@ -33,6 +34,7 @@ async def test_processes_and_members_change_under_load_and_nothing_is_lost(
     assert campaign.judged.keys() >= {"ledger", "register", "append", "bank", "sale", "counters"}
 
 
+@pytest.mark.slow
 async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_leader(tmp_path: Path) -> None:
     pytest.importorskip("pyrage")  # a client alone works without it
     only = "kill a worker,kill the backup,remove a key,restore to a revision"

@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 import kvstore
 from tests.cluster.faults.test_processes import refusal
 from tests.support.patience import PATIENCE_S
@@ -23,6 +25,7 @@ async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
         assert await process.terminate() == 0
 
 
+@pytest.mark.slow
 async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) -> None:
     """Like `docker compose down` and `up`: no node is at the address that the others know."""
     data = tmp_path / "data"
@@ -46,6 +49,7 @@ async def knows(client: kvstore.Client, endpoints: str) -> bool:
     return ",".join(member.client_address for member in (await client.status()).members) == endpoints
 
 
+@pytest.mark.slow
 async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> None:
     """The cluster's id follows from the names and the token, and the names may have changed since then."""
     first, second, third, fourth = free_ports(4)

@@ -34,6 +34,7 @@ def free_addresses() -> tuple[str, str]:
     return f"127.0.0.1:{peer}", f"127.0.0.1:{client}"
 
 
+@pytest.mark.slow
 async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Cluster, tmp_path: Path) -> None:
     peer, client = free_addresses()
     _, port = client.split(":")
@@ -66,6 +67,7 @@ async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Clust
         assert [member.name for member in (await kv.status()).members] == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow
 async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_it(cluster: Cluster) -> None:
     peer, client = free_addresses()
     n1, n2 = cluster.nodes["n1"], cluster.nodes["n2"]

@@ -15,7 +15,7 @@ from tests.kvstore.server.access.test_access import ALL
 from tests.support.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.support.patience import PATIENCE_S
 
-pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)]
 
 
 async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

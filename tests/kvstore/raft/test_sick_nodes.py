@@ -202,6 +202,7 @@ def test_leadership_does_not_circulate_while_all_flushes_hang() -> None:
     assert cluster.leader.term <= term + 3 * 4  # after 10, 20, 40 and 80 s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mean_s", [0.5, 1.0, 2.0])
 def test_leadership_settles_if_all_disks_are_slow_and_vary(mean_s: float) -> None:
     cluster = SickCluster()

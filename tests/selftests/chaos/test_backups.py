@@ -13,6 +13,8 @@ from tests.campaigns.chaos import backups
 from tests.campaigns.chaos.backups import Backups
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 
 def whole() -> bytes:
     file = io.BytesIO()

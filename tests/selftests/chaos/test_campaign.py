@@ -12,6 +12,8 @@ from tests.campaigns.chaos.meter import Span
 from tests.campaigns.chaos.schedule import ROUND, plan
 from tests.support.patience import until
 
+pytestmark = pytest.mark.slow
+
 
 def kills(*unavailable_s: float) -> list[Span]:
     return [

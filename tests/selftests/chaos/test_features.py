@@ -15,6 +15,8 @@ from tests.campaigns.runner import Violation
 from tests.campaigns.simulation.faults.mutants import Patches
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.slow
+
 
 async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_path: Path) -> None:
     async def do(number: int) -> None:

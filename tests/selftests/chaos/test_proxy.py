@@ -16,6 +16,8 @@ from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, PASS, REJECT, Liste
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 
+pytestmark = pytest.mark.slow
+
 # Expected data arrives within milliseconds. To see that nothing arrives, a test waits this long.
 SILENCE_S = 0.05
 

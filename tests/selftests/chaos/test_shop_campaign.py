@@ -23,6 +23,8 @@ from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.support.shop.psp import Psp
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.slow
+
 
 def shoppers(**changes: Any) -> ShoppersReport:
     fields: dict[str, Any] = {

@@ -9,6 +9,8 @@ from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 FIRST, SECOND = ok(0, 10, Change(1)), ok(20, 30, Change(2))
 
 

@@ -10,6 +10,8 @@ from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 
 def txn(text: str) -> tuple[Steps, Lists]:
     """Read a transaction from text: `a+1 b?12 c?` appends 1 to a, reads b as [1 2] and c as

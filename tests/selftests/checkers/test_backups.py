@@ -21,6 +21,8 @@ from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 A, B = Record(b"a", b"1", 3, 3, 1), Record(b"b", b"2", 4, 6, 2, 7)
 
 

@@ -11,6 +11,8 @@ from tests.support.checkers.leases import GONE, Attach, Grant, Keep, LastLook, L
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 # Here the number of an event is also its time in seconds.
 GRANT = Grant("l1", 10.3)  # surely lives for 10 s
 

@@ -12,6 +12,8 @@ from tests.support.checkers.models import Add, Delete, Get, Put, Refusal, Regist
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 
+pytestmark = pytest.mark.slow
+
 K = b"k"
 DONE = Wrote()
 ABSENT = Seen(None)

@@ -14,6 +14,8 @@ from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.workloads import locks as workload
 
+pytestmark = pytest.mark.slow
+
 
 # Here the number of an event is also its time in seconds.
 def timed(entry: Entry) -> Entry:

@@ -19,6 +19,8 @@ from tests.support.checkers.transactions.receipts import Issue, Look, Reading, c
 from tests.support.checkers.transactions.sale import SoldOut, check_sale
 from tests.support.checkers.verdict import Inconsistent
 
+pytestmark = pytest.mark.slow
+
 
 def bad(rule: str, judge: Callable[..., Any], *arguments: Any) -> str:
     with pytest.raises(Inconsistent) as caught:

@@ -24,6 +24,8 @@ from tests.support.checkers.verdict import Inconsistent
 from tests.support.length import length
 from tests.support.workloads.register import DELTAS, OPERATIONS_PER_KEY
 
+pytestmark = pytest.mark.slow
+
 K = b"k"
 HISTORIES = 3_000
 _HISTORY = History(lambda: 0.0)

@@ -28,6 +28,8 @@ from tests.support.workloads import redis_workloads
 from tests.support.workloads.drive import drive
 from tests.support.workloads.redis.redis_calls import Unexpected
 
+pytestmark = pytest.mark.slow
+
 ROOT = b"redis/"
 
 

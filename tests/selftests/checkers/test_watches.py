@@ -16,6 +16,8 @@ from tests.support.checkers.verdict import Inconsistent
 from tests.support.checkers.watches import Change, Segment, check_watches
 from tests.support.workloads import watches as workload
 
+pytestmark = pytest.mark.slow
+
 
 def put(revision: int, key: bytes, value: bytes, before: bytes | None = None) -> Event:
     prev = None if before is None else Record(key, before, 1, 1, 1)

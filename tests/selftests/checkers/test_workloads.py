@@ -25,6 +25,8 @@ from tests.support.workloads import Workload, all_workloads
 from tests.support.workloads.base import noted
 from tests.support.workloads.drive import drive
 
+pytestmark = pytest.mark.slow
+
 WORKERS = 8
 STEPS = 400
 # A worker waits this long for a response that was lost.

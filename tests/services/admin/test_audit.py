@@ -52,6 +52,7 @@ async def test_a_busy_store_is_clean(damaged: Damaged) -> None:
     assert report.books_unsettled == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "make"), DAMAGES, ids=[f"{code}-{make.__name__}" for code, make in DAMAGES])
 async def test_the_auditor_names_each_damage(damaged: Damaged, code: str, make: Damage) -> None:
     key = await make(damaged)

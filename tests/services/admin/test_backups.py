@@ -161,6 +161,7 @@ async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: 
         await machine.backup.check(first)
 
 
+@pytest.mark.slow
 async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, capfd: pytest.CaptureFixture[str]) -> None:
     def restore_anew(*options: str) -> None:
         shutil.rmtree(machine.folder)
@@ -189,6 +190,7 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
     assert read_settings(machine.folder / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
 
+@pytest.mark.slow
 async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,6 +234,7 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     assert not (trial / TRIAL).exists()
 
 
+@pytest.mark.slow
 async def test_a_mistake_in_the_saved_settings_stops_no_restore(machine: Machine) -> None:
     machine.write("settings.env", "MAIL_URL=hush\nBANK_TRANSFER_INSTRUCTIONS='Ada's Lamps'")
     async with machine.run():
@@ -294,6 +297,7 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     assert server._ask(read_settings(machine.folder / SETTINGS), None, None, is_first=False)["BACKUP_DIRECTORY"] == ""
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")
 async def test_root_does_not_read_the_backups_that_it_restores(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -318,6 +322,7 @@ async def test_root_does_not_read_the_backups_that_it_restores(
     assert any((machine.folder / "data/n1").iterdir())
 
 
+@pytest.mark.slow
 async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: Machine) -> None:
     async with machine.run():
         await machine.saved()
@@ -333,6 +338,7 @@ async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: M
     assert (machine.folder / "overlay/style.css").read_text() == "the newest"
 
 
+@pytest.mark.slow
 async def test_a_restart_does_not_hide_a_failed_check(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     async def reported(store: kvstore.Client) -> bool:
         async with store.watch(BACKUP_KEY) as changes:

@@ -34,6 +34,7 @@ async def test_an_appended_step_is_refused(machine: Machine, capfd: pytest.Captu
         await machine.backup.check(machine.generation)
 
 
+@pytest.mark.slow
 async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     async with machine.run():
         await machine.saved()

@@ -82,6 +82,7 @@ def block_of(kind: str) -> str:
     return "".join(re.findall(rf"```{kind}\n(.*?)```", GUIDE, re.DOTALL))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) -> None:
     """The settings are there from the start, which saves a second start."""

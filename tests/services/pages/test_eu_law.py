@@ -32,6 +32,7 @@ async def admin_of(pages: Pages, tables: dict[str, object]) -> Visitor:
     return await (await pages.staff(Role.ADMIN)).open("/staff/setup")  # this page refreshes `visit.shop`
 
 
+@pytest.mark.slow
 async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages) -> None:
     assert said(await imported(pages.store, SHOPIFY)) == {(3, "value_left_out")}
     woocommerce = 'SKU,Name,Regular price,Meta: _unit,Meta: _unit_product\nmat,Mat,5,m²,"2,5"\nnut,Nut,5,g,"1,000"\n'

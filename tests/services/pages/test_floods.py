@@ -19,6 +19,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.test_waiting_room import resubmit
 from tests.services.pages.visitor import ADDRESS
 
+pytestmark = pytest.mark.slow
+
 ATTACKER = "203.0.113.66"
 BUYING_S = 100  # leaves room for a busy machine
 

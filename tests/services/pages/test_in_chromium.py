@@ -68,6 +68,7 @@ def shop(started: Running) -> Iterator[Running]:
 _WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("has_script", "by_keyboard"), _WAYS)
 def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
@@ -141,6 +142,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_script", [True, False], ids=["script", "no-script"])
 def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has_script: bool) -> None:
     """The controls are found by their names and ids, except for the labels that the law prescribes."""
@@ -208,6 +210,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     assert audit.returncode == 0, audit.stdout + audit.stderr
 
 
+@pytest.mark.slow
 def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
     guest, staff = Person(shop.window(java_script_enabled=False), has_script=False), Person(shop.window())
     journeys.sign_in(staff, shop)
@@ -246,6 +249,7 @@ def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
     staff.sees("#return-1", "Approved")
 
 
+@pytest.mark.slow
 def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: Running) -> None:
     guest = Person(shop.window())
     journeys.find(guest, "demo-cup", 1)
@@ -259,6 +263,7 @@ def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: R
     expect(guest.page.get_by_role("radio", name="Test payment page")).to_be_checked()
 
 
+@pytest.mark.slow
 def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: Running) -> None:
     guest = Person(shop.window())
     guest.page.goto("/products/demo-cup")
@@ -314,6 +319,7 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     expect(page.locator("#order-name")).to_have_value("Zoé")
 
 
+@pytest.mark.slow
 def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
     staff = Person(shop.window())
     journeys.sign_in(staff, shop)
@@ -333,6 +339,7 @@ def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
     expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
 
 
+@pytest.mark.slow
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):
@@ -347,6 +354,7 @@ def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Runnin
     pytest.fail("the leader never died during a sale")
 
 
+@pytest.mark.slow
 def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Running) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
     window, plain = shop.window(), shop.window(java_script_enabled=False)
@@ -381,6 +389,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     assert faults == []
 
 
+@pytest.mark.slow
 def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: Running) -> None:
     logo, portrait = io.BytesIO(), io.BytesIO()
     Image.new("RGB", (480, 60)).save(logo, "PNG")

@@ -90,6 +90,7 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
         assert (await get(port, "/style-0123456789ab.css"))[2]["Cache-Control"] == ["no-store"]
 
 
+@pytest.mark.may_skip
 @needs_caddy
 @pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it mounts a file system")
 async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tmp_path: Path) -> None:

@@ -205,6 +205,7 @@ for _ in range(5000):
 """
 
 
+@pytest.mark.slow
 def test_without_an_address_nothing_is_loaded_and_a_silent_collector_holds_up_nothing() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{silent.getsockname()[1]}"]

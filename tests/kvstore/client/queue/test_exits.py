@@ -136,6 +136,7 @@ asyncio.new_event_loop().run_until_complete(main())  # unlike asyncio.run, this 
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "status", "dead"),
     [

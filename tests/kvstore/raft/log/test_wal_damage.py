@@ -239,6 +239,7 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
     assert refused > 800
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flip", [0x01, 0xFF])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, SEGMENT_BYTES + 180])
 def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_bytes: int) -> None:

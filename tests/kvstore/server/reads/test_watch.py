@@ -408,7 +408,9 @@ def test_a_stop_ends_all_watches(setup: Setup) -> None:
     assert setup.asker.failure() == (3, "shutting_down")
 
 
-@pytest.mark.parametrize("slice_changes", [1, 2, 7])
+@pytest.mark.parametrize(
+    "slice_changes", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(7, marks=pytest.mark.slow)]
+)
 def test_watches_of_any_speed_see_the_same_events(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, slice_changes: int
 ) -> None:

@@ -26,6 +26,8 @@ from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SK
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.slow
+
 WHY = "😀" * 500
 
 

@@ -22,6 +22,7 @@ def choices(visitor: Visitor) -> list[str]:
     return [str(one["value"]) for one in visitor.page.select("[name=shipping_method]")]
 
 
+@pytest.mark.slow
 async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages) -> None:
     await load_prices(pages.store)
     staff, guest = await pages.staff(), await pages.guest(**{"Accept-Language": "de"})

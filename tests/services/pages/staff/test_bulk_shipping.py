@@ -46,6 +46,7 @@ async def upload(staff: Visitor, rows: list[str]) -> list[str]:
     return [entry.get_text() for entry in staff.page.select("#skipped li")]
 
 
+@pytest.mark.slow
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     paid, staff = pages.paid, await pages.staff()
     late, held, partial, racing = [await paid_for(paid, {"cup": 2}, ship_to=ADDRESS) for _ in range(4)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import API_KEY
@@ -37,6 +39,7 @@ async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages)
     assert not staff.page.select("#attention-refund_failed, [name=in_addition]")
 
 
+@pytest.mark.slow
 async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(pages: Pages) -> None:
     customer, staff = await paid_order(pages, card="tok_refund_fails")
     await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
@@ -74,6 +77,7 @@ async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages
     assert "As store credit" in customer.text("#grant-2")
 
 
+@pytest.mark.slow
 async def test_a_dispute_pauses_a_refund_and_is_set_against_it_when_lost(pages: Pages) -> None:
     customer, staff = await paid_order(pages, cups=2)
     (charge,) = await pages.paid.charges()

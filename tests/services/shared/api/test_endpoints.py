@@ -289,6 +289,7 @@ async def test_only_signed_webhooks_are_exempt_from_the_rate_limit(store: kvstor
 # --- the document -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("create_app", [orders_app.create_app, users_app.create_app])
 async def test_the_document_is_valid_and_names_every_endpoint(store: kvstore.Client, create_app: Any) -> None:
     app = create_app(store)

@@ -21,6 +21,7 @@ from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])
 async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path, service: str) -> None:
     path = "/livez" if service == "orders" else "/nowhere"

@@ -253,6 +253,7 @@ async def test_a_worker_is_ready_while_it_has_a_lease(store: kvstore.Client) -> 
         await problem(await client.post("/metrics"), 405, "method_not_allowed")
 
 
+@pytest.mark.slow
 async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
