@@ -33,10 +33,11 @@ class Loyalty:
         await self.sessions.on_event(txn, event)
         balances, erased, rewarded = self.balances.within(txn), self.erased.within(txn), self.rewarded.within(txn)
         match event["type"], event["data"]:
-            case "order.confirmed", {"currency": "EUR", "is_guest": False, "user_id": user_id, **order}:
-                if not await rewarded.get(order["order_id"]) and not await erased.get(user_id):
-                    rewarded.put(order["order_id"], order["total"] // 100)  # an order can be confirmed twice
-                    balances.add(user_id, order["total"] // 100)
+            case "order.confirmed", {"currency": "EUR", "is_guest": False, "order_id": order_id, "user_id": user_id}:
+                if not await rewarded.get(order_id) and not await erased.get(user_id):  # it can be confirmed twice
+                    points = event["data"]["total"] // 100
+                    rewarded.put(order_id, points)
+                    balances.add(user_id, points)
             case "order.cancelled" | "order.expired", {"order_id": order_id, "user_id": user_id}:
                 if (points := await rewarded.get(order_id)) and not await erased.get(user_id):
                     rewarded.delete(order_id)
