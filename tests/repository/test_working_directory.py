@@ -17,7 +17,12 @@ from tests.support.rig.process import Process
 _HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
 _IN_THE_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|Path\(__file__\)\S*)[,)\s]")
 # They only look at the imports of the shop, or list the files of the repository.
-_RUN_NO_SHOP = {"tests/repository/test_layers.py", "tests/repository/test_package.py", "tests/affected.py"}
+_RUN_NO_SHOP = {
+    "tests/repository/test_layers.py",
+    "tests/repository/test_package.py",
+    "tests/affected.py",
+    "tests/support/rig/forks.py",  # each child changes to its own directory
+}
 
 
 def test_tests_run_outside_the_checkout() -> None:

@@ -35,7 +35,8 @@ from services.shared.installed import quick_imports
 
 _ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")
-_STORE = ("uvloop", "kvstore.embedded", "kvstore.server.assembly", *(f"kvstore.cli.{name}" for name in _COMMANDS))
+# The demo kills a node only if its command line, which is the server's, names kvstore within its first four words.
+_STORE = (*(f"kvstore.cli.{name}" for name in _COMMANDS), "kvstore.embedded", "kvstore.server.assembly", "uvloop")
 _SHOP = tuple(f"services.{name}" for name in ("users.command", "users.app", "orders.command", "orders.app"))
 # The modules to preload for each program, or for each package of programs.
 _PRELOADS = {"kvstore.cli.main": _STORE, "tests.cluster.programs": _STORE, "services": _SHOP}
