@@ -213,7 +213,7 @@ class EmbeddedClient(DualClient):
         try:
             from kvstore.server.assembly import build_node
             from kvstore.system.descriptors import current_limit, shares_of
-            from kvstore.system.env import Environment, LoopScheduler, SystemChance, SystemClock
+            from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemRandomSource
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
         from kvstore.raft.membership.bootstrap import bootstrap_hash
@@ -221,7 +221,7 @@ class EmbeddedClient(DualClient):
 
         loop = asyncio.get_running_loop()
         _opened_in[:] = [os.getpid()]
-        chance = SystemChance()
+        chance = SystemRandomSource()
         scheduler = LoopScheduler(loop)
         files = self._make_files()
         is_new = not files.exists(f"{self._path}/META")

@@ -399,7 +399,7 @@ def restore(
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage
-    from kvstore.system.env import SystemChance, SystemFiles
+    from kvstore.system.env import SystemFiles, SystemRandomSource
 
     if name is None:
         if peers is not None:
@@ -436,7 +436,7 @@ def restore(
         else:
             source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
-            SystemFiles(), SystemChance(), RocksStorage, source, data_dir, name, members, cluster_token or "",
+            SystemFiles(), SystemRandomSource(), RocksStorage, source, data_dir, name, members, cluster_token or "",
             lambda records: report(records, 0), trusted,
         )  # fmt: skip
     if not trusted:
@@ -660,7 +660,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage
-    from kvstore.system.env import SystemChance, SystemFiles
+    from kvstore.system.env import SystemFiles, SystemRandomSource
 
     if not yes:
         warning = (
@@ -671,7 +671,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
         if sys.stdin.buffer.readline().strip() != os.fsencode(name):
             raise Refused("not confirmed, so nothing was changed; in a script, pass --yes")
     with _disk_may_fail(f"recover {data_dir}"), progress("recovering"):
-        recovered = offline.recover(SystemFiles(), SystemChance(), RocksStorage, data_dir, name)
+        recovered = offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, data_dir, name)
 
     def tell(index: int, is_skipped: bool) -> None:
         say(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)

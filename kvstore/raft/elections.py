@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 
-from kvstore.system.env import Chance
+from kvstore.system.env import RandomSource
 
 
 class Elections:
@@ -27,7 +27,7 @@ class Elections:
         "deadline", "heard_at", "pre_vote_term", "sync_s", "transfer_term",
     )  # fmt: skip
 
-    def __init__(self, chance: Chance, min_s: float, max_s: float, now: float) -> None:
+    def __init__(self, chance: RandomSource, min_s: float, max_s: float, now: float) -> None:
         self._chance = chance
         self._min_s = min_s
         self._max_s = max_s

@@ -197,7 +197,7 @@ class RaftNode:
         env, files, config = self._env, self._env.files, self.config
         files.make_dirs(f"{self._data_dir}/wal")
         if config.listen_address:
-            self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
+            self._key = proofs.NodeKey.open(files, env.rng, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         was_marked = files.exists(f"{self._data_dir}/state/DAMAGED")  # by 3.0.0
         self._state_directory.sweep()
@@ -220,7 +220,7 @@ class RaftNode:
             self._integrity.request()
         self._repair_requests = SnapshotRequests(self._roster, self._transport, self._snapshots.receiver)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
-        self._elections = Elections(env.chance, *election_s, env.clock.monotonic())
+        self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
         self._build_engine()
 
     def _build_engine(self) -> None:
@@ -239,7 +239,7 @@ class RaftNode:
         self._guard = Guard(config.name, engine, self._wal, self._elections)
         self._guard.applied_last = (self.machine.applied_term, self.machine.applied_index)
         heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
-        self._reads = ReadIndex(config.name, engine, env.chance, self._send_now, heartbeat_s, timeout_s)
+        self._reads = ReadIndex(config.name, engine, env.rng, self._send_now, heartbeat_s, timeout_s)
         self._reads.applied(self.machine.applied_index)
         self._changes = Changes(config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify)
         send, wake = self._send_now, self._wake
@@ -1055,7 +1055,7 @@ class RaftNode:
 
 def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
     """Open the log in `directory`, or create it there. If it raises `StartupError` or OSError, nothing stays open."""
-    node_id = f"{env.chance.getrandbits(64):016x}"
+    node_id = f"{env.rng.getrandbits(64):016x}"
     in_thread, applied = remover(env, log), machine.applied_index
     wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
     try:

@@ -20,7 +20,7 @@ from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.engine import Engine
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, ReadRequest
-from kvstore.system.env import Chance
+from kvstore.system.env import RandomSource
 
 # Rounds at the same time. Reads that come meanwhile share the next round, so more rounds would only add messages.
 ROUNDS_MAX = 4
@@ -55,7 +55,7 @@ class ReadIndex:
         self,
         name: str,
         engine: Engine,
-        chance: Chance,
+        chance: RandomSource,
         send: Callable[[str, Message], None],
         retry_s: float,
         timeout_s: float,

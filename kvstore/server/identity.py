@@ -26,7 +26,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import was_bootstrapped_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
-from kvstore.system.env import Chance, Files
+from kvstore.system.env import Files, RandomSource
 from kvstore.system.shortage import is_io_error, lacked_by
 
 # `upgrade.py` converts directories of the formats 2 and 3.
@@ -245,7 +245,7 @@ class DataDirectory:
     def has_log(self) -> bool:
         return any(_SEGMENT.fullmatch(name) for name in self._files.list_dir(f"{self.path}/wal"))
 
-    def first_log(self, chance: Chance, *, may_have_data: bool = False) -> str:
+    def first_log(self, chance: RandomSource, *, may_have_data: bool = False) -> str:
         """Make the log of a node that has no cluster yet, unless an earlier start has made it. Return the node id.
 
         Raises OSError, and `StartupError(state_damaged)` if the directory has data but no `META`. Such a node must not

@@ -250,7 +250,7 @@ class ServerNode:
             upgrade(self._env.files, self._open_storage, self._directory, meta)
         joins = meta is None and bool(options.cluster_id)
         if joins:
-            self._directory.first_log(self._env.chance)
+            self._directory.first_log(self._env.rng)
             meta = Meta.of(options.name, options.cluster_id, options.ancestors)
         elif meta is None or not meta.is_bootstrapped:
             meta = await self._bootstrap_cluster(meta)
@@ -317,7 +317,7 @@ class ServerNode:
         options = self.options
         if restored is None and not options.founding_id:
             if self._directory.has_log:
-                self._directory.first_log(self._env.chance)  # raises if the directory has data, and has lost its META
+                self._directory.first_log(self._env.rng)  # raises if the directory has data, and has lost its META
             raise StartupError(
                 f"{options.data_dir} is new, so this node cannot know its cluster: give --peers and --cluster-token "
                 "to start a cluster, or use `kvstore join` to join one"
@@ -328,7 +328,7 @@ class ServerNode:
             moved = {member.name: member for member in options.members}
             members = tuple(moved.get(member.name, member) for member in restored.first_members)
         # Restored members all have the same data. A sole member has nobody whose data could replace its own.
-        node_id = self._directory.first_log(self._env.chance, may_have_data=restored is not None or len(members) == 1)
+        node_id = self._directory.first_log(self._env.rng, may_have_data=restored is not None or len(members) == 1)
         own = model.Member(options.name, "", "", node_id, True)
         self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
         await self._open_listeners()

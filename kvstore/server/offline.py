@@ -33,7 +33,7 @@ from kvstore.server.upgrade import upgrade
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.state.storage.storage import OpenStorage
-from kvstore.system.env import Chance, Files
+from kvstore.system.env import Files, RandomSource
 
 # --- restoring --------------------------------------------------------------------------------------------------------
 
@@ -57,7 +57,7 @@ class Restored(Struct, frozen=True):
 
 def restore(
     files: Files,
-    chance: Chance,
+    chance: RandomSource,
     open_storage: OpenStorage,
     file: BinaryIO | Replay,
     data_dir: str,
@@ -267,7 +267,7 @@ class Recovered(Struct, frozen=True):
     lost_members: tuple[str, ...]
 
 
-def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
+def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
     """Make the node of this directory the only member of a new cluster. For the last survivor of an old one.
 
     Everything in its log counts from then on, even if it was never acknowledged. Entries that only other nodes had are

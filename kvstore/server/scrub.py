@@ -56,7 +56,7 @@ class Scrub:
         self._machine.scrub = None
         self._raft.compare_digest(scan.index, hashed.digest() + scan.access_digest)
         self._log.info("scrub has hashed all records", index=scan.index, records=hashed.count)
-        self._countdown.start(self._env.chance.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
+        self._countdown.start(self._env.rng.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:
         self._raft.verify_files()

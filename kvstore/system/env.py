@@ -49,7 +49,7 @@ class Clock(Protocol):
         """
 
 
-class Chance(Protocol):
+class RandomSource(Protocol):
     def random(self) -> float:
         """Return a float in [0, 1)."""
 
@@ -187,7 +187,7 @@ class Environment(Struct):
     """
 
     clock: Clock
-    chance: Chance
+    rng: RandomSource
     scheduler: Scheduler
     network: Network
     files: Files
@@ -535,7 +535,7 @@ def _in_child() -> None:
 os.register_at_fork(after_in_child=_in_child)
 
 
-class SystemChance:
+class SystemRandomSource:
     """Random numbers: fast ones for jitter, and unpredictable ones for ids, which take 25 times as long."""
 
     def __init__(self) -> None:
@@ -556,7 +556,7 @@ def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
     """Return the real outside world, on a running loop."""
     return Environment(
         SystemClock(),
-        SystemChance(),
+        SystemRandomSource(),
         LoopScheduler(loop),
         TcpNetwork(loop),
         SystemFiles(),

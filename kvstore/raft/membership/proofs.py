@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.model.members import Admission, Configuration, Credential
 from kvstore.raft.wire.connection import Identity
-from kvstore.system.env import Chance, Files
+from kvstore.system.env import Files, RandomSource
 
 KEY_BYTES = 32
 # The newest admissions of a chain are kept. They fit into a handshake. A node that was unavailable needs more only if
@@ -41,7 +41,7 @@ class NodeKey:
         self.public = self._private.public_key().public_bytes_raw()
 
     @staticmethod
-    def open(files: Files, chance: Chance, path: str) -> NodeKey:
+    def open(files: Files, chance: RandomSource, path: str) -> NodeKey:
         """Read the key in `path`, or make one there. Raises OSError, and `StartupError(state_damaged)`."""
         if not files.exists(path):
             secret = chance.getrandbits(8 * KEY_BYTES).to_bytes(KEY_BYTES)

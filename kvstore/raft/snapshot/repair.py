@@ -127,7 +127,7 @@ class Repair:
                 f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
                 f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
             )
-        key = proofs.NodeKey.open(files, env.chance, f"{data_dir}/KEY")
+        key = proofs.NodeKey.open(files, env.rng, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, at, *committed_configuration(*known))
         self._transport = Transport(env, roster.own, config.listen_address, self, log)

@@ -138,7 +138,7 @@ class Sending:
         if self._attempts >= ATTEMPTS_MAX:
             self._finish(error)
             return
-        chance = self._env.chance.random()
+        chance = self._env.rng.random()
         self._enter(_State.PAUSING, backoff_s(self._attempts - 1, PAUSE_MIN_S, PAUSE_MAX_S, chance, least=0.5))
 
     def _finish(self, error: KvError | None) -> None:

@@ -189,7 +189,7 @@ class Snapshots:
     # --- taking -------------------------------------------------------------------------------------------------------
 
     def _take(self, copy: _Copy) -> None:
-        snapshot_id = f"{self._env.chance.getrandbits(64):016x}"
+        snapshot_id = f"{self._env.rng.getrandbits(64):016x}"
         self._worker.run(
             lambda: take(self._env.files, self._machine, copy.path, snapshot_id),
             lambda offer, error: self._copy_written(copy, offer, error),

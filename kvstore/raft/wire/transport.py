@@ -331,7 +331,7 @@ class Transport:
                 link.redial.start(RECONNECT_MIN_S, self._dial, link)
                 return
         # The random part keeps nodes that lost each other at the same time from dialling again at the same time.
-        delay_s = link.delay_s * (0.5 + 0.5 * self._env.chance.random())
+        delay_s = link.delay_s * (0.5 + 0.5 * self._env.rng.random())
         link.delay_s = min(RECONNECT_MAX_S, link.delay_s * 2)
         link.redial.start(delay_s, self._dial, link)
 

@@ -55,7 +55,7 @@ class Exports:
             for old in ended[:-EXPORTS_MAX]:
                 del self._under_way[old]
             # The name is random, so a client cannot continue an export from before a restart by accident.
-            name = self._env.chance.getrandbits(62) + 1
+            name = self._env.rng.getrandbits(62) + 1
             self._under_way[name] = _UnderWay(self._machine().begin_export(), now, caller)
             if not self._countdown.runs:
                 self._countdown.start(IDLE_S / 2, self._look)

@@ -34,7 +34,7 @@ from kvstore.server import offline
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemChance, SystemClock, SystemFiles
+from kvstore.system.env import SystemClock, SystemFiles, SystemRandomSource
 from kvstore.system.files import disk
 from tests.kvstore.backup.test_take import restored as restored_file
 from tests.support.patience import PATIENCE_S
@@ -72,7 +72,7 @@ class Site:
         self.restored = self.path / f"restored{next(self._numbers)}"
         alone = (model.Member(EMBEDDED_NODE, "", "", "", True),)
         arguments = (replay, str(self.restored), EMBEDDED_NODE, alone, "")
-        return offline.restore(SystemFiles(), SystemChance(), RocksStorage, *arguments), replay
+        return offline.restore(SystemFiles(), SystemRandomSource(), RocksStorage, *arguments), replay
 
     async def digest(self, revision: int) -> bytes:
         page, hashed = await self.kv.digest(b"", b"", revision=revision), PagedHash()

@@ -30,7 +30,7 @@ from kvstore.server.assembly import open_machine
 from kvstore.server.identity import UNFINISHED, DataDirectory
 from kvstore.state.storage.layout import record_of
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemChance, SystemFiles
+from kvstore.system.env import SystemFiles, SystemRandomSource
 from tests.support.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.stores import embedded_store
@@ -189,7 +189,9 @@ def restored(
     file: Path, path: Path, members: tuple[Member, ...] = ALONE, name: str = EMBEDDED_NODE
 ) -> offline.Restored:
     with file.open("rb") as opened:
-        return offline.restore(SystemFiles(), SystemChance(), RocksStorage, opened, str(path), name, members, "token")
+        return offline.restore(
+            SystemFiles(), SystemRandomSource(), RocksStorage, opened, str(path), name, members, "token"
+        )
 
 
 async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,7 +358,7 @@ def test_a_restored_store_is_durable(tmp_path: Path) -> None:
     files = SyncedFiles()
     made = tmp_path / "made" / "with" / "it"
     offline.restore(
-        files, SystemChance(), RocksStorage, io.BytesIO(written()), str(made), EMBEDDED_NODE, ALONE, "token"
+        files, SystemRandomSource(), RocksStorage, io.BytesIO(written()), str(made), EMBEDDED_NODE, ALONE, "token"
     )
     for path in (made, *made.parents, made / "wal", made / "state"):
         assert files.synced[str(path)] == sorted(child.name for child in path.iterdir()), path
@@ -391,7 +393,9 @@ def test_a_restore_that_fails_can_be_repeated(tmp_path: Path) -> None:
 
     def restore(files: SystemFiles) -> None:
         directory = str(tmp_path / "new")
-        offline.restore(files, SystemChance(), RocksStorage, io.BytesIO(data), directory, EMBEDDED_NODE, ALONE, "token")
+        offline.restore(
+            files, SystemRandomSource(), RocksStorage, io.BytesIO(data), directory, EMBEDDED_NODE, ALONE, "token"
+        )
 
     for at in (1, 2, 3):  # META, the pointer to the state, META again
         with pytest.raises((OSError, StartupError), match="cannot be synced"):
@@ -415,7 +419,9 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         files, disk = FaultyFiles(), MemoryDisk()
         files.stop_after = stops
         try:
-            offline.restore(files, SystemChance(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token")
+            offline.restore(
+                files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token"
+            )
             finished = True
         except Stopped:
             stops += 1
@@ -443,7 +449,7 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         if not finished and cluster:
             with pytest.raises(StartupError) as refused:
                 offline.restore(
-                    files, SystemChance(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token"
+                    files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token"
                 )
             assert refused.value.code == "data_dir_not_empty"
             assert "remove META" in refused.value.message
@@ -489,7 +495,7 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
         monkeypatch.setattr(versions, "VERSION", program)
         disk = MemoryDisk()
         offline.restore(
-            FaultyFiles(), SystemChance(), disk.open, io.BytesIO(file), "/data", EMBEDDED_NODE, ALONE, "token"
+            FaultyFiles(), SystemRandomSource(), disk.open, io.BytesIO(file), "/data", EMBEDDED_NODE, ALONE, "token"
         )
         machine = open_machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
@@ -519,7 +525,7 @@ async def test_a_lost_state_is_reported_as_damage(tmp_path: Path, lost: tuple[st
         subprocess.run(["rm", "-r", store / part], check=True)
     before = contents(store)
     with pytest.raises(StartupError, match="ends at entry 0, and the log begins at 10000000077") as refused:
-        offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(store), EMBEDDED_NODE)
+        offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(store), EMBEDDED_NODE)
     assert refused.value.code == "state_damaged"
     with pytest.raises(StartupError, match="ends at entry 0, and the log begins at 10000000077") as refused:
         offline.inspect(SystemFiles(), RocksStorage, str(store))
@@ -538,7 +544,7 @@ async def test_a_state_that_can_be_rebuilt_from_the_log_is_not_damage(tmp_path: 
     found = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
     assert found == {**whole, "state": {"applied_index": 0}}
     assert contents(tmp_path / "store") == before
-    offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE)
+    offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         assert await kv.get(b"empty") is not None
 
@@ -560,14 +566,16 @@ async def test_a_recovery_gives_out_no_lease_of_the_lost_entries_again(tmp_path:
     await leases_of("store")
     shutil.copytree(tmp_path / "store", tmp_path / "survivor")
     lost = await leases_of("store")
-    offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "survivor"), EMBEDDED_NODE)
+    offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "survivor"), EMBEDDED_NODE)
     assert not lost & await leases_of("survivor")
 
 
 async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
     await fill(tmp_path / "store", Random(2))
     before = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"))
-    recovered = offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE)
+    recovered = offline.recover(
+        SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE
+    )
     assert recovered.old_cluster_id == before["cluster_id"] != recovered.cluster_id
     assert recovered.last_index == before["log"]["last_index"] + 2
     async with kvstore.open_embedded(tmp_path / "store") as kv:
@@ -580,11 +588,11 @@ async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
             async with kv.watch(prefix=b"", from_revision=lost) as changes:
                 await anext(changes)
     with pytest.raises(StartupError) as refused:
-        offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "store"), "another")
+        offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), "another")
     assert refused.value.code == "data_dir_mismatch"
     for directory in (tmp_path / "nothing", tmp_path):
         with pytest.raises(StartupError, match="no node's data"):
-            offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(directory), EMBEDDED_NODE)
+            offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(directory), EMBEDDED_NODE)
         with pytest.raises(StartupError, match="no node's data"):
             offline.inspect(SystemFiles(), RocksStorage, str(directory))
     async with kvstore.open_embedded(tmp_path / "store"):

@@ -13,14 +13,16 @@ from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
 from kvstore.server import offline
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemChance, SystemFiles
+from kvstore.system.env import SystemFiles, SystemRandomSource
 from kvstore.unstable import BackupResult
 
 
 def restored(file: Path, directory: Path) -> Path:
     alone = (Member(EMBEDDED_NODE, "", "", "", True),)
     with file.open("rb") as opened:
-        offline.restore(SystemFiles(), SystemChance(), RocksStorage, opened, str(directory), EMBEDDED_NODE, alone, "")
+        offline.restore(
+            SystemFiles(), SystemRandomSource(), RocksStorage, opened, str(directory), EMBEDDED_NODE, alone, ""
+        )
     return directory
 
 

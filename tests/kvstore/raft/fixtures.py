@@ -49,7 +49,7 @@ def configuration(voters: Iterable[str], learners: Iterable[str] = ()) -> Config
 
 
 class Draws:
-    """A `Chance` that always returns the same value."""
+    """A `RandomSource` that always returns the same value."""
 
     def __init__(self, value: float = 0.5) -> None:
         self.value = value

@@ -121,7 +121,7 @@ async def test_peers_behind_names_that_are_slow_to_look_up(env: Environment) -> 
     nodes = []
     for name in ("n1", "n2"):
         network = TcpNetwork(loop, Dialler(loop, look_up))
-        own = Environment(env.clock, env.chance, env.scheduler, network, env.files)
+        own = Environment(env.clock, env.rng, env.scheduler, network, env.files)
         nodes.append(Node(own, name))
         await nodes[-1].transport.start()
     first, second = nodes
