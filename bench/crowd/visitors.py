@@ -22,7 +22,7 @@ from bench.crowd.stream import StreamingConnection
 from bench.sale.connections import client_address
 from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, email_of, search_words
-from services.pages.wording import LINE_PROBLEMS, REFUSALS
+from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
 _HAMMER_S = 0.2

@@ -20,14 +20,14 @@ import kvstore
 from demo.page.controls import DemoControls
 from demo.page.state import ControlRefused, Sale
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
-from services.pages import plots
 from services.pages.extension import Extension
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation import plots
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import is_own_host
 from services.pages.visitor.visit import Site, TestCard, Visit
-from services.pages.wording import N_
 from services.shared.emails.writing import paragraphs_of
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import FIRST

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
-from services.pages.rendering import check_templates
+from services.pages.serving.rendering import check_templates
 from services.shared.emails.writing import Templates
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe

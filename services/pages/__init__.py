@@ -1,1 +1,1 @@
-"""The storefront and the back office. `routing.py` explains how to write a page; see also docs/shop/pages.md."""
+"""The storefront and the back office (docs/shop/pages.md). `serving/routing.py` explains how to write a page."""

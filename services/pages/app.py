@@ -16,15 +16,16 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.shop import FRESH_S, read_public
-from services.pages import invoices, withdrawals
 from services.pages.extension import OpenExtension
-from services.pages.proxy_files import copying_to
-from services.pages.rendering import check_templates, read_static
-from services.pages.routing import Router
+from services.pages.serving.proxy_files import copying_to
+from services.pages.serving.rendering import check_templates, read_static
+from services.pages.serving.routing import Router
+from services.pages.serving.waiting_room import SLOTS
 from services.pages.shop import (
     account,
     cart,
     checkout,
+    invoices,
     legal_guarantee,
     orders,
     product,
@@ -35,6 +36,7 @@ from services.pages.shop import (
     sign_in,
     sitemap,
     terms,
+    withdrawals,
 )
 from services.pages.staff import (
     api_keys,
@@ -55,7 +57,6 @@ from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
-from services.pages.waiting_room import SLOTS
 from services.shared.http.admission import GATE, Gate, Stage
 from services.shared.http.connections import outgoing
 from services.shared.http.limits import Limit

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Struct
 
 import kvstore
-from services.pages.routing import Page
+from services.pages.serving.routing import Page
 from services.pages.visitor.visit import Site, TestCard
 
 

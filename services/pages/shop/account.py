@@ -11,13 +11,13 @@ from services.contracts.credit import CreditBody, CreditEntryBody
 from services.contracts.invoices import Invoicing
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
-from services.pages.data_export import export_account
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.data_export import export_account
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.shop.checkout import saved_addresses
 from services.pages.shop.orders import ID
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.api import paging
 
 ORDERS_SHOWN: Final = 20

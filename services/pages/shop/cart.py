@@ -12,15 +12,15 @@ from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import METHOD_ID, ONE_CODE, CountriesBody
-from services.pages.order_view import order_path
-from services.pages.rendering import View
-from services.pages.routing import Page
+from services.pages.presentation.order_view import order_path
+from services.pages.presentation.wording import N_, REFUSALS
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.checkout_pass import fingerprint
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, REFUSALS
 from services.shared.http.admission import Stage
 
 _CODE: Final = re.compile(ONE_CODE)

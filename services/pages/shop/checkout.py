@@ -20,13 +20,13 @@ from services.contracts.carts import CartBody, QuoteBody
 from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody
 from services.contracts.states import OrderState
 from services.contracts.users import AccountBody, AddressBody
-from services.pages.rendering import View
-from services.pages.routing import Page, redirect
+from services.pages.presentation.wording import BILLING, N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, redirect
 from services.pages.shop.cart import read_cart, read_countries, served_with, show_cart, take_coupon
 from services.pages.shop.paying import after_paying, chosen_payment, order_and_wait, unpaid_order, ways_to_pay
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
-from services.pages.wording import BILLING, N_
 from services.shared.api import paging
 from services.shared.http.admission import Stage
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from aiohttp import web
 
-from services.pages.rendering import View
-from services.pages.routing import Page
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.language import shop_language

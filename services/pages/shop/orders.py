@@ -6,8 +6,7 @@ from typing import Final
 
 from services.contracts.invoices import Invoicing
 from services.contracts.states import OrderState
-from services.pages import withdrawals
-from services.pages.order_view import (
+from services.pages.presentation.order_view import (
     cancel_order,
     change_address,
     confirm_order,
@@ -16,13 +15,14 @@ from services.pages.order_view import (
     read_order,
     request_return,
 )
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
+from services.pages.shop import withdrawals
 from services.pages.shop.cart import refill
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_image, ways_to_pay
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.http.admission import Stage
 
 ID: Final = "{id:[0-9]+}"

@@ -18,12 +18,12 @@ from aiohttp import web
 from services.contracts import credit
 from services.contracts.orders import OrderBody, PaymentBody, PaymentFlow, PaymentMethodBody
 from services.contracts.states import PaymentState
-from services.pages.order_view import order_path
-from services.pages.rendering import View
-from services.pages.routing import redirect
+from services.pages.presentation.order_view import order_path
+from services.pages.presentation.wording import N_, PAYMENT_FLOWS
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import redirect
 from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, PAYMENT_FLOWS
 from services.shared.http.in_flight import release_slot
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually responds within two seconds

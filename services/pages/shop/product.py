@@ -19,8 +19,8 @@ from markupsafe import Markup
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import ProductList, ProductSummary
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
-from services.pages.rendering import IMAGE_CACHING, View
-from services.pages.routing import Moved, Page, redirect
+from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.routing import Moved, Page, redirect
 from services.pages.shop import cart
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal

@@ -15,9 +15,9 @@ from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
-from services.pages.product_list import PARAMETERS, read_listing
-from services.pages.rendering import IMAGE_CACHING, View
-from services.pages.routing import Page
+from services.pages.presentation.product_list import PARAMETERS, read_listing
+from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.routing import Page
 from services.pages.shop import cart
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, ProductBody, escaped
 from services.contracts.catalogue.slugs import slugs_of
-from services.pages.routing import Moved, Page
+from services.pages.serving.routing import Moved, Page
 from services.pages.shop.product import read_categories
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit

@@ -13,10 +13,10 @@ import segno
 from aiohttp import web
 
 from services.contracts.users import AccountBody, EnrolmentBody, SecondFactorBody, SessionBody
-from services.pages.rendering import View
-from services.pages.routing import SECOND_FACTOR_PAGE, Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import SECOND_FACTOR_PAGE, Page, Who
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 _FACTOR: Final = "/v1/users/me/second-factor"
 _SECRET: Final = re.compile(r"[A-Z2-7]{32}")

@@ -6,8 +6,8 @@ from typing import Final
 
 from services.contracts.price_tables import ShippingRate
 from services.contracts.shipping import ShippingAndPaymentBody
-from services.pages.rendering import View
-from services.pages.routing import Page
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page
 from services.pages.visitor.visit import Visit
 
 PATH: Final = "/shipping-and-payment"

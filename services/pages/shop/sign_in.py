@@ -8,12 +8,12 @@ from typing import Final
 from aiohttp import web
 
 from services.contracts.users import SessionBody
-from services.pages.rendering import View
-from services.pages.routing import SECOND_FACTOR_PAGE, Page, redirect
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import SECOND_FACTOR_PAGE, Page, redirect
 from services.pages.shop.cart import users_cart
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit, own_address
-from services.pages.wording import N_
 from services.shared.http.admission import Stage
 
 

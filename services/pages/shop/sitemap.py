@@ -15,7 +15,7 @@ from aiohttp import web
 from services.contracts.catalogue.product_lists import SitemapPart
 from services.contracts.catalogue.products import escaped
 from services.contracts.shop import TextName
-from services.pages.routing import Page
+from services.pages.serving.routing import Page
 from services.pages.shop import shipping
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit

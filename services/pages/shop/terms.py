@@ -10,11 +10,11 @@ from markupsafe import Markup
 
 from services.contracts.catalogue.descriptions import clean_html, with_line_breaks
 from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName
-from services.pages.rendering import IMAGE_CACHING, View
-from services.pages.routing import Moved, Page
+from services.pages.presentation.wording import LEGAL_TEXTS
+from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.routing import Moved, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import LEGAL_TEXTS
 
 
 async def _show(name: str, visit: Visit) -> View:

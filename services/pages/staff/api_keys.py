@@ -7,11 +7,11 @@ from typing import Final
 from aiohttp import web
 
 from services.contracts.api_keys import ApiKeyBody
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_, SCOPES
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, SCOPES
 
 
 async def show_keys(visit: Visit) -> View:

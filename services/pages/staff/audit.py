@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import SERVICES
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.staff.overview import day_of
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import SERVICES
 from services.shared.api import paging
 from services.shared.api.audit_api import AuditEntryBody
 

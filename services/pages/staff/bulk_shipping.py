@@ -18,10 +18,10 @@ from aiohttp import web
 
 from services.contracts.orders import OverviewBody
 from services.contracts.shipping import EXPORT_ORDERS_MAX
-from services.pages.rendering import View
+from services.pages.presentation.wording import N_, REFUSALS
+from services.pages.serving.rendering import View
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, REFUSALS
 from services.shared.store.ids import order_number, parse_order_number
 
 FILE_BYTES_MAX: Final = 2**20  # 1 KB for each row of the largest export

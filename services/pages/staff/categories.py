@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.catalogue.products import CategoryBody
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 _ADDRESS: Final = "/staff/categories"
 

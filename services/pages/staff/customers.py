@@ -12,13 +12,13 @@ from msgspec import Struct
 from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
 from services.contracts.users import GUEST_ORDERS_MAX, AccountForStaffBody, ErasureBody
-from services.pages.data_export import export_account, export_guest, guest_orders
-from services.pages.rendering import View
-from services.pages.routing import Action, Page, Who
+from services.pages.presentation.data_export import export_account, export_guest, guest_orders
+from services.pages.presentation.wording import N_, ROLES
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Action, Page, Who
 from services.pages.shop.orders import ID
 from services.pages.visitor.backend import Refusal, Reply, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, ROLES
 from services.shared.api import paging
 
 _ACCOUNTS_SHOWN: Final = 25

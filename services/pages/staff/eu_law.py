@@ -13,12 +13,12 @@ from services.contracts.catalogue.compliance import (
     Manufacturer,
     UnconfirmedPrices,
 )
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.shop.legal_guarantee import NOTICES
 from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 _ADDRESS: Final = "/staff/eu-law"
 _MANUFACTURER: Final = "/v1/catalogue/manufacturer"

@@ -6,12 +6,12 @@ from typing import Final
 
 from services.contracts import home
 from services.contracts.catalogue.product_lists import SEARCH_CHARS_MAX, ProductList
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.shop.product import read_categories
 from services.pages.visitor.backend import wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 _HOME: Final = "/v1/shop/home"
 _BANNER: Final = "/v1/shop/banner"

@@ -10,12 +10,12 @@ from aiohttp import web
 from services.contracts.catalogue.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
 from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.currencies import MINOR_DIGITS
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.staff.product import usual_currency
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 _REFRESH_S: Final = 2
 _PLAIN_PRODUCTS_MAX: Final = 10_000  # as a plain CSV file, these can be uploaded again if each takes up to 6 KB

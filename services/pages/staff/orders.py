@@ -21,8 +21,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
-from services.pages import withdrawals
-from services.pages.order_view import (
+from services.pages.presentation.order_view import (
     cancel_order,
     change_address,
     order_changes,
@@ -30,14 +29,15 @@ from services.pages.order_view import (
     read_order,
     request_return,
 )
-from services.pages.rendering import View
-from services.pages.routing import Action, Page, Who
+from services.pages.presentation.wording import BILLING, JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Action, Page, Who
+from services.pages.shop import withdrawals
 from services.pages.shop.orders import ID
 from services.pages.staff.overview import JOB_ACTIONS, day_of
 from services.pages.staff.packing import tracking_of
 from services.pages.visitor.backend import Refusal, pointer_to
 from services.pages.visitor.visit import Visit
-from services.pages.wording import BILLING, JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
 from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 

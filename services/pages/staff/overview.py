@@ -11,12 +11,12 @@ from urllib.parse import quote
 
 from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
 from services.contracts.shop import AlarmBody, BackupBody, RestoreBody
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_, WORK_LISTS
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.staff.setup import read_steps
 from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, WORK_LISTS
 from services.shared.api import paging
 from services.shared.http.admission import GATE
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody

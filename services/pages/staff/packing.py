@@ -10,13 +10,13 @@ from markupsafe import Markup
 from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
 from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
 from services.contracts.shop import RestoreBody
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.staff.bulk_shipping import FILE_BYTES_MAX, Parcel, read_parcels, ship_parcels
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.store.ids import parse_order_number
 
 _ORDERS_SHOWN: Final = 25

@@ -11,12 +11,12 @@ from typing import Any, Final
 from services.contracts.addresses import COUNTRIES
 from services.contracts.price_tables import ONE_CODE, Coupon, CouponBody, PriceTables
 from services.contracts.prices import PERCENT
-from services.pages.rendering import View
-from services.pages.routing import Action, Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Action, Page, Who
 from services.pages.staff.product import usual_currency
 from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.api import paging
 
 TABLES: Final = "/v1/price-tables"

@@ -14,14 +14,14 @@ from msgspec import Struct
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
-from services.pages.rendering import View
-from services.pages.routing import Page, Who, redirect
+from services.pages.presentation.wording import N_, refusal_text
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who, redirect
 from services.pages.shop.cart import read_sku, sku_path
 from services.pages.shop.product import read_categories
 from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, checksums, key_of, refresh_untouched
 from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_, refusal_text
 from services.shared.api import paging
 
 _ADJUSTMENTS_SHOWN: Final = 10

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.pages.product_list import read_listing
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.product_list import read_listing
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
 

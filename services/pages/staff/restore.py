@@ -6,11 +6,11 @@ from typing import Final
 
 from services.contracts.orders import OrderListBody
 from services.contracts.shop import RestoreBody, UnknownPaymentBody
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.staff.packing import tracking_of
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.api import paging
 
 _SHOWN: Final = 50

@@ -24,11 +24,11 @@ from services.contracts.shop import (
     TextBody,
     TextName,
 )
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.emails.writing import SHOP_COLOUR
 
 _SHOP: Final = "/v1/shop"

@@ -1,4 +1,4 @@
-// Keeps a page up to date. The server sends the whole page again whenever it changes (live.py).
+// Keeps a page up to date. The server sends the whole page again whenever it changes (live_updates.py).
 // `update` of page.js applies only the differences, so the focus, a click in progress, and typed text survive.
 // The response to a form has this script too, also if it is not live: see the last lines.
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from services.pages.proxy_files import PERIOD_S
+from services.pages.serving.proxy_files import PERIOD_S
 from tests.campaigns.one_machine.machine import HOST, Machine, empty_system, own_network, shell
 from tests.campaigns.one_machine.visitors import BANK, ORDERS, OWNER, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN

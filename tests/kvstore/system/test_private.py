@@ -22,7 +22,9 @@ from tests.kvstore.system.test_paths import options_of
 from tests.support.imports import name_of, sources
 
 HELPERS = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
-PUBLIC = {"services/pages/proxy_files.py"}  # it copies only what anybody may download, for a proxy with another user
+PUBLIC = {
+    "services/pages/serving/proxy_files.py"
+}  # it copies only what anybody may download, for a proxy with another user
 MAKES = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
 
 

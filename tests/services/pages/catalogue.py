@@ -18,7 +18,7 @@ from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from services.contracts.catalogue.imports import REASONS
 from services.contracts.catalogue.obstacles import OBSTACLES
 from services.orders.emails.seller import _ATTACHED
-from services.pages import wording
+from services.pages.presentation import wording
 from services.shared.translations import CATALOGUES
 from tests.support.imports import ROOT
 
@@ -77,7 +77,7 @@ def messages() -> dict[Path, dict[str, str]]:
     customers = {
         text: file
         for text, file in marked
-        if not (_STAFF_FILES.search(file) or (file == "wording.py" and text in _STAFF_WORDING))
+        if not (_STAFF_FILES.search(file) or (file == "presentation/wording.py" and text in _STAFF_WORDING))
     }
     marked += [(text, "contracts/catalogue") for text in (*REASONS.values(), *OBSTACLES.values())]
     return {

@@ -16,7 +16,8 @@ from yarl import URL
 
 from demo.seed.prices import TABLES
 from services.contracts.shop import logo_hash
-from services.pages import app, rendering, shared_pages
+from services.pages import app
+from services.pages.serving import page_cache, rendering
 from services.pages.shop import redirects
 from services.pages.visitor import backend, cache
 from services.pages.visitor.backend import Refusal, Reply, Service
@@ -194,7 +195,7 @@ async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached:
     assert "no longer for sale" in (await guest.submit("add")).text()
     cached.now_s += SHARED_TTL_S
     assert [(await fetched(guest, address))[0] for address in ("/products/a-cup", image)] == [404, 200]
-    cached.now_s += shared_pages._FILE_TTL_S
+    cached.now_s += page_cache._FILE_TTL_S
     assert (await fetched(guest, image))[0] == 404
 
 
@@ -266,7 +267,7 @@ async def test_an_expired_page_is_served_for_a_while_until_it_is_rendered_again(
     assert await price() == "€12.50"
     cached.goes_on.set()
     assert [await rendering_again, await price()] == ["€13.00"] * 2
-    cached.now_s += SHARED_TTL_S + shared_pages._STALE_S
+    cached.now_s += SHARED_TTL_S + page_cache._STALE_S
     with overloaded(pages):
         assert await price() == ""
 
@@ -276,7 +277,7 @@ async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memor
 ) -> None:
     made, new_cache = list[cache.TTLCache[Any, Any]](), cache.TTLCache
     monkeypatch.setattr(cache, "TTLCache", lambda *arguments: made.append(new_cache(*arguments)) or made[-1])
-    monkeypatch.setattr(shared_pages, "_PAGE_REGION_BYTES", 400_000)
+    monkeypatch.setattr(page_cache, "_PAGE_REGION_BYTES", 400_000)
     await pages.serve(has_cache=True)
     guest = await pages.guest()
     useful = ["/", "/products/a-cup", "/terms", f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"]

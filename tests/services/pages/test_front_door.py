@@ -10,7 +10,7 @@ from aiohttp import FormData, web
 from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
 import kvstore
-from services.pages import routing
+from services.pages.serving import routing
 from services.shared.http.admission import Gate, Overloaded
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.connections import why_refused

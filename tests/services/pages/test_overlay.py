@@ -15,7 +15,7 @@ from yarl import URL
 import kvstore
 from services.admin.check_overlay import check_folder
 from services.orders.emails.template_values import EXAMPLES
-from services.pages.rendering import TEMPLATES, check_templates
+from services.pages.serving.rendering import TEMPLATES, check_templates
 from services.pages.visitor.localization import Reader
 from services.shared.emails.options import open_email
 from services.shared.emails.writing import Templates

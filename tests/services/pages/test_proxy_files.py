@@ -22,8 +22,8 @@ import pytest
 from yarl import URL
 
 from bench.common import proxy
-from services.pages import proxy_files, shared_pages
-from services.pages.proxy_files import PERIOD_S
+from services.pages.serving import page_cache, proxy_files
+from services.pages.serving.proxy_files import PERIOD_S
 from tests.services.orders.catalogue.test_images import RED, give
 from tests.services.pages.conftest import Pages
 from tests.services.pages.test_overlay import write
@@ -119,7 +119,7 @@ async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tm
 async def test_only_public_files_are_copied_and_none_outlives_its_period_or_a_restart(
     pages: Pages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert shared_pages._FILE_TTL_S + PERIOD_S < 300
+    assert page_cache._FILE_TTL_S + PERIOD_S < 300
     clock = SimpleNamespace(time=lambda: 1_900_000_099)
     monkeypatch.setattr(proxy_files, "time", clock)
     files = write(tmp_path / "files", {"19000000/pictures/restored/small": "", "not-ours": ""})

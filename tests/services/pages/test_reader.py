@@ -12,7 +12,7 @@ from babel import localedata
 from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.states import MACHINES
 from services.orders.staff.search import WaitsFor
-from services.pages import plots, wording
+from services.pages.presentation import plots, wording
 from services.pages.visitor.localization import Reader, negotiate
 from services.shared.translations import parse_catalogue
 from tests.services.pages import catalogue

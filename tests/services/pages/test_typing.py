@@ -7,7 +7,8 @@ import secrets
 
 import pytest
 
-from services.pages import waiting_room, wording
+from services.pages.presentation import wording
+from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.pages.visitor.backend import Refusal
 from services.shared.auth.tokens import Role

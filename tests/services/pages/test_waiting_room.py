@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from services.pages import waiting_room
+from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.pages.visitor.backend import Reply, Service
 from services.shared.http import admission

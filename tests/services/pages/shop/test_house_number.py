@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from services.contracts.addresses import AddressInput, checked_address, lacks_house_number
-from services.pages.waiting_room import WaitingRoom
+from services.pages.serving.waiting_room import WaitingRoom
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 

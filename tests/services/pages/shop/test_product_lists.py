@@ -10,7 +10,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import VariantInput
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.index import SearchIndex
-from services.pages import product_list
+from services.pages.presentation import product_list
 from tests.services.orders.catalogue.test_product_search import add, fill
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_products import follow

@@ -12,7 +12,7 @@ from PIL import Image, ImageDraw
 from services.contracts.shop import ShopBody
 from services.orders.catalogue.logos import logo_of, logo_on
 from services.orders.catalogue.search.index import SearchIndex
-from services.pages.compression import gzipped, segment
+from services.pages.serving.compression import gzipped, segment
 from services.shared.auth.tokens import Role
 from services.shared.colours import contrast, readable, text_on
 from services.shared.emails.writing import Templates

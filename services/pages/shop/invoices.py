@@ -10,14 +10,14 @@ from typing import Any, Final
 from aiohttp import web
 
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Summary, number_text
-from services.pages.order_view import order_path
-from services.pages.rendering import View
-from services.pages.routing import Page, Who, redirect
+from services.pages.presentation.order_view import order_path
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who, redirect
 from services.pages.shop.cart import read_countries
 from services.pages.shop.orders import ID
 from services.pages.visitor.backend import Refusal, Reply, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.api import paging
 from services.shared.time_zone import shop_zone
 

@@ -8,11 +8,11 @@ Each page has one address, which takes three kinds of request:
 - **POST** is a form of this page. Its field `do` names one of `actions`. If the action succeeds, the browser is sent to
   the address that it returns, or back to the page. If it is refused, the page is shown again, with the reason and with
   all that the visitor has typed.
-- **GET with `Accept: text/event-stream`** sends the page again whenever `changes` yields (`live.py`).
+- **GET with `Accept: text/event-stream`** sends the page again whenever `changes` yields (`live_updates.py`).
 
 A form is accepted only with the token of the visitor's cookie, and only if the browser does not say that another site
 has sent it. There is one exception, so that a visitor who only looks needs no cookie: the form of a shared page
-(`shared_pages.py`) may lack the token, if the browser says that our own page has sent it.
+(`page_cache.py`) may lack the token, if the browser says that our own page has sent it.
 
 **Typing is never lost**, and a page needs no code for that:
 
@@ -47,15 +47,15 @@ from msgspec import Struct
 
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
-from services.pages.live import Streams
-from services.pages.rendering import View, read_style
-from services.pages.shared_pages import SharedPages, Show
+from services.pages.serving.live_updates import Streams
+from services.pages.serving.page_cache import PageCache, Show
+from services.pages.serving.rendering import View, read_style
+from services.pages.serving.waiting_room import WAITED, HoldInProxy, MustWait, WaitingRoom
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, sent_cookies
 from services.pages.visitor.held_forms import held_form, hold
 from services.pages.visitor.sent_forms import SentForms
 from services.pages.visitor.visit import Backends, Site, Visit
-from services.pages.waiting_room import WAITED, HoldInProxy, MustWait, WaitingRoom
 from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
@@ -143,7 +143,7 @@ class Router:
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
         self._sent = SentForms()
-        self._shared = SharedPages(site, backends, self._room)
+        self._shared = PageCache(site, backends, self._room)
         self._uploads = {True: 0, False: 0}  # by whether staff send them, so that former staff cannot block them
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:

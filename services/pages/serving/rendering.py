@@ -35,8 +35,8 @@ from services.contracts.currencies import decimal_text
 from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
 from services.contracts.shop import KnownShop
-from services.pages import plots, waits, wording
-from services.pages.compression import accepts_gzip, gzipped, may_compress_secrets, segment
+from services.pages.presentation import next_steps, plots, wording
+from services.pages.serving.compression import accepts_gzip, gzipped, may_compress_secrets, segment
 from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable, text_on
@@ -44,8 +44,8 @@ from services.shared.emails.writing import SHOP_COLOUR
 from services.shared.overlay import OverlaidTemplates, Overlay
 from services.shared.untrusted_files import open_inside
 
-TEMPLATES: Final = Path(__file__).parent / "templates"
-_STATIC: Final = Path(__file__).parent / "static"
+TEMPLATES: Final = Path(__file__).parent.parent / "templates"
+_STATIC: Final = Path(__file__).parent.parent / "static"
 # Removes comments and the spaces around punctuation, except in strings.
 _STYLE: Final = re.sub(
     rb'(?s)("[^"]*")|/\*.*?\*/|\s+(?=[{}])|(?<=[{};:,])\s+', rb"\1", (_STATIC / "style.css").read_bytes()
@@ -314,7 +314,7 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         option_list=_option_list,
         personal=_personal,
         plots=plots,
-        waits=waits,
+        waits=next_steps,
         wording=wording,
         obstacles=obstacles,
     )

@@ -9,9 +9,9 @@ from msgspec import Struct
 from services.contracts.orders import OrderBody, Party, PaymentFlow, PaymentStatus, ShippingHold, Step, Turn
 from services.contracts.prices import price_without
 from services.contracts.states import GrantState, OrderState, PaymentState, ReturnState, ShipmentState
-from services.pages.order_view import OrderView
+from services.pages.presentation.order_view import OrderView
+from services.pages.presentation.wording import N_
 from services.pages.visitor.localization import Reader
-from services.pages.wording import N_
 
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
 # By whether the carrier is known, and whether the tracking number is.

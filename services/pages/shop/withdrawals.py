@@ -11,12 +11,12 @@ from aiohttp import web
 
 from services.contracts.email_addresses import email_or_none
 from services.contracts.withdrawals import UnmatchedWithdrawalBody, WithdrawalReceipt
-from services.pages.order_view import OrderView, order_path, read_order
-from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.presentation.order_view import OrderView, order_path, read_order
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
 from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 from services.shared.api import paging
 from services.shared.http.admission import Stage
 from services.shared.store.ids import order_number, parse_order_number

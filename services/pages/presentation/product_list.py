@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from services.contracts.catalogue.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
 from services.contracts.catalogue.products import PRICE_MAX
 from services.contracts.currencies import MINOR_DIGITS
+from services.pages.presentation.wording import N_
 from services.pages.visitor.visit import Visit
-from services.pages.wording import N_
 
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
 PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")

@@ -21,7 +21,7 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.pages.rendering import View
+from services.pages.serving.rendering import View
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import SHOWN_EVENT, Visit
 from services.shared.http.client_addresses import counted_client

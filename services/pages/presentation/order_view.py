@@ -27,8 +27,8 @@ from services.contracts.orders import (
 )
 from services.contracts.shipping import tracking_link
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
+from services.pages.presentation.wording import EVENTS_FOR_STAFF, N_
 from services.pages.visitor.visit import Visit
-from services.pages.wording import EVENTS_FOR_STAFF, N_
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 

@@ -13,12 +13,12 @@ from typing import Final, NamedTuple, TypeVar
 from aiohttp import web
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from services.pages.rendering import SharedHtml, View
+from services.pages.serving.rendering import SharedHtml, View
+from services.pages.serving.waiting_room import MustWait, WaitingRoom
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.localization import negotiate
 from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
-from services.pages.waiting_room import MustWait, WaitingRoom
 from services.shared.http.admission import Stage
 from services.shared.http.in_flight import release_slot
 from services.shared.http.responses import NOTES
@@ -45,7 +45,7 @@ class _File(NamedTuple):
     headers: CIMultiDictProxy[str]
 
 
-class SharedPages:
+class PageCache:
     """Make one per process. In all methods, `show` and `names` are the `show` and `shared` of a `Page`. They raise
     `Refusal`, and after a miss `MustWait`."""
 

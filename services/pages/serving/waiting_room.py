@@ -22,7 +22,7 @@ from aiohttp import web
 from cachetools import TTLCache
 
 from services.contracts.carts import QuoteBody
-from services.pages.rendering import View, waiting_response
+from services.pages.serving.rendering import View, waiting_response
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.checkout_pass import VALID_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure

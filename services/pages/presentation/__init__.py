@@ -1,0 +1,1 @@
+"""Prepares data for display in both the storefront and the back office."""

@@ -1,0 +1,1 @@
+"""Routing, rendering, caching and admission control for all pages. Start with `routing.py`."""
