@@ -52,6 +52,7 @@ from services.pages.staff import (
     restore,
     setup,
 )
+from services.pages.staff import invoices as staff_invoices
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
@@ -99,6 +100,7 @@ _PARTS = (
     imports,
     prices,
     invoices,
+    staff_invoices,
     withdrawals,
     customers,
     api_keys,

@@ -5,8 +5,8 @@
 The back office shows an alert for `SHOWN_MS`. The owner gets an email, at most once a day for each kind
 (`emails/owner.py`). `raise_alert` also writes a log line, and `put_alert` does not.
 
-A new kind needs words in `ALERTS` of `services/pages/presentation/wording.py`. The email has a general sentence for it, unless the
-template `owner-summary` has a better one.
+A new kind needs words in `ALERTS` of `services/pages/presentation/wording.py`. The email has a general sentence for it,
+unless the template `owner-summary` has a better one.
 """
 
 from __future__ import annotations

@@ -1,0 +1,86 @@
+"""The back office's invoice list, settings and CSV export."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from typing import Any, Final
+
+from aiohttp import web
+
+from services.contracts.invoices import Invoicing, Summary
+from services.pages.presentation.wording import N_
+from services.pages.serving.rendering import View
+from services.pages.serving.routing import Page, Who
+from services.pages.shop.cart import read_countries
+from services.pages.shop.invoices import attachment
+from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.visit import Visit
+from services.shared.api import paging
+from services.shared.time_zone import shop_zone
+
+_SETTINGS: Final = "/v1/invoicing"
+_SHOWN: Final = 50
+
+
+async def show_documents(visit: Visit) -> View:
+    after = visit.parameter("starting_after")
+    page, (settings, etag), countries = await asyncio.gather(
+        visit.orders.get("/v1/documents", paging.Page[Summary], limit=_SHOWN, starting_after=after),
+        _settings(visit),
+        read_countries(visit),
+    )
+    return View("staff/invoices.html", page=page, settings=settings, etag=etag, home=countries.home)
+
+
+async def _settings(visit: Visit) -> tuple[Invoicing | None, str]:
+    """Return the settings, if there are any, and their ETag."""
+    try:
+        reply = await visit.orders.send("GET", _SETTINGS)
+    except Refusal as refusal:
+        if refusal.code != "not_found":
+            raise
+        return None, '"0"'
+    return reply.decoded(Invoicing), reply.headers["ETag"]
+
+
+async def save_settings(visit: Visit) -> None:
+    etag = visit.header_value("etag")
+    body: dict[str, Any] = {
+        "address": visit.address(),
+        "vat_id": "".join(visit.text("vat_id").upper().split()) or None,
+        "tax_number": visit.text("tax_number") or None,
+        "exemption": visit.text("exemption") or None,
+        "footer": visit.text("footer").replace("\r", "") or None,
+        "is_on": "is_on" in visit.form,
+        "time_zone": visit.text("time_zone"),
+        "keep_years": visit.number("keep_years"),
+    }
+    await visit.orders.send(
+        "PUT", _SETTINGS, body, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
+    )
+    visit.say(N_("Your changes have been saved."))
+
+
+async def export(visit: Visit) -> web.Response:
+    """Respond with the file of whole days. They are days in the time zone of the documents' dates."""
+    first, last = _day(visit, "issued_from"), _day(visit, "issued_to")
+    settings, _ = await _settings(visit)
+    zone = shop_zone(settings.time_zone if settings else "UTC")
+    begin, end = (datetime.combine(day, time.min, zone).astimezone(UTC) for day in (first, last + timedelta(days=1)))
+    period = {"issued_from": begin.isoformat(), "issued_to": end.isoformat()}
+    reply = await visit.orders.send("GET", "/v1/document-export", parameters=period)
+    return attachment(reply, "text/csv", f"documents-{first}-{last}.csv")
+
+
+def _day(visit: Visit, name: str) -> date:
+    with suppress(ValueError):
+        if 1970 <= (day := date.fromisoformat(visit.text(name))).year < date.max.year:
+            return day
+    raise wrong_field(name, "invalid_value")
+
+
+PAGES: Final = [
+    Page("/staff/invoices", show_documents, Who.STAFF, {"save": save_settings, "export": export}),
+]
