@@ -21,10 +21,10 @@ def main() -> int:
     """Return the exit code. 0: done. 2: the run was not possible."""
     parser = argparse.ArgumentParser(prog="python -m bench", description="Benchmarks of kvstore; see bench/README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    one = commands.add_parser("core", help="load three nodes, then other stores, and compare")
+    one = commands.add_parser("core", help="load three nodes, then etcd, and compare")
     one.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10")
     one.add_argument(
-        "--peers", default="etcd,postgres", help="from etcd, postgres, redis; or none (default: %(default)s)"
+        "--peers", choices=("etcd", "none"), default="etcd", help="the store to compare with (default: %(default)s)"
     )
     one.add_argument("--brief", action="store_true", help="measure only what the README needs")
     one.add_argument("--endpoints", default="", help="load these nodes, host:port,…, instead of starting three")
@@ -38,14 +38,12 @@ def main() -> int:
     )
     one.add_argument("--json", type=Path, help="also write all results to this file")
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, alternately"))
-    http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     visit.add_arguments(commands.add_parser("visit", help="visits a second through the pages, and what one costs"))
     crowd.add_arguments(commands.add_parser("crowd", help="more visitors than the shop can serve, through a proxy"))
     catalogue.add_arguments(commands.add_parser("catalogue", help="100,000 products: a restart, each page, memory"))
     scale_out.add_arguments(commands.add_parser("scale-out", help="throughput with 1, 2 and 4 slow processes"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, alternately"))
-    tail.add_arguments(commands.add_parser("tail", help="tail latency during a backup, a join and compactions"))
     summary.add_arguments(commands.add_parser("report", help="the store, visits and sales in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
@@ -63,20 +61,13 @@ def main() -> int:
         "catalogue": catalogue.run,
         "scale-out": scale_out.run,
         "compare": compare.run,
-        "tail": tail.run,
         "report": summary.run,
     }
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
-    if options.command == "http":
-        try:
-            chosen_http = http.options_of(options)
-        except ValueError as error:
-            parser.error(str(error))
-        return exit_code(lambda: _done(http.run(chosen_http, console)), console)
     try:
         chosen = Options(
-            peers=() if options.peers == "none" else tuple(options.peers.split(",")),
+            peers=() if options.peers == "none" else (options.peers,),
             endpoints=tuple(options.endpoints.split(",")) if options.endpoints else (),
             rounds=options.rounds,
             is_brief=options.brief,

@@ -21,11 +21,11 @@ from bench.common.cluster import MeasuredCluster, prepare
 from bench.common.exits import exit_code
 from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
+from bench.sale.orders import Workload
 from bench.sale.shop import OurShop
 from bench.store import load, workloads
 from bench.visit import measure as visit
 from bench.web.shop import OurService
-from bench.web.websystem import Workload
 from bench.web.wrk import Wrk
 
 # The options of each kind of sale.
@@ -52,10 +52,6 @@ def _measure(workload: str, connections: int, warmup_s: float, window_s: float, 
         return msgspec.structs.replace(measured, workload=workload)
     if workload == visit.WORKLOAD:
         return visit.measure(visit.Run(visitors=connections, warmup_s=warmup_s, window_s=window_s), scratch, print)
-    if workload in list(Workload):
-        options = http.Options(peers=(), rounds=1, users=USERS, warmup_s=warmup_s, window_s=window_s)
-        [one] = _rounds([OurService("kvstore", Workload(workload))], options, Wrk("wrk"), scratch, Console(quiet=True))
-        return one
     with MeasuredCluster(scratch) as cluster:
         prepare(cluster.url, workloads.preparation(KEYS))
         point = load.Point(kind=workloads.Kind(workload), connections=connections)

@@ -25,23 +25,20 @@ from bench.common import machine, markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.processes import run_tool
 from bench.common.results import BenchError, Machine, Measurement, write_json
-from bench.peers.etcd import Etcd
-from bench.peers.peer import Durations
+from bench.peers.etcd import Durations, Etcd
 from bench.peers.web.fastapi import FastApi
 from bench.sale import measure as sale
+from bench.sale.orders import Workload
 from bench.store.load import Point
 from bench.store.workloads import Kind
 from bench.visit import measure as visit
 from bench.web import people
-from bench.web.websystem import Workload
 from bench.web.wrk import Wrk
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
 TREE = "working tree"
 KEYS = 2000  # as in `python -m bench core`
-# Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
-USERS = 250
 PRICED_SALES = "paid sales with tax, shipping and a coupon"
 SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
 # Name on the command line -> workload, connections, peer.
@@ -50,8 +47,6 @@ _WORKLOADS = {
     "sale-priced": (PRICED_SALES, sale.BUYERS, ""),
     "sale-documents": (SALES_WITH_DOCUMENTS, sale.BUYERS, ""),
     "visit": (visit.WORKLOAD, visit.VISITORS, ""),
-    "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
-    "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
     "put": (Kind.PUT, 1, "etcd"),
     "get": (Kind.GET, 64, ""),
@@ -74,14 +69,13 @@ class Comparison(Struct, frozen=True, kw_only=True):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = (
-        "Measure the working tree and a commit alternately, and print the ratios. It takes about five minutes, and "
+        "Measure the working tree and a commit alternately, and print the ratios. It takes a few minutes, and "
         "needs the programs of `make bench-deps`. bench/README.md explains the figures."
     )
     add("commit", help="the commit to compare with, for example HEAD")
     add(
         "--workloads", type=some_of(_WORKLOADS), default=",".join(_USUAL),
-        help=f"some of {','.join(_WORKLOADS)} (default: %(default)s). `orders` go over HTTP, and `order-hot` straight "
-        "to the store",
+        help=f"some of {','.join(_WORKLOADS)} (default: %(default)s)",
     )  # fmt: skip
     add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems: some of %(default)s; or none")
     add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")
@@ -94,14 +88,12 @@ def run(options: argparse.Namespace, console: Console) -> int:
     """Measure, print and return 0. Raises BenchError if the commit is unknown or a measurement fails."""
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
-        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
         commit = extract(options.commit, scratch / "source")
         result = Comparison(
             machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
         )
         for turn, system, measure in _turns(options, {TREE: ROOT, commit: scratch / "source"}):
             with tempfile.TemporaryDirectory(dir=scratch) as data:
-                os.chmod(data, 0o711)
                 one = msgspec.structs.replace(measure(Path(data)), system=system, round=turn)
             console.out(f"round {turn + 1}: {one.workload}, {system}: {one.per_second:,.0f}/s", highlight=False)
             result.measurements.append(one)
@@ -182,15 +174,6 @@ def _tree(system: str, tree: Path, workload: str, connections: int, durations: D
     return msgspec.json.decode((data / "result.json").read_bytes(), type=Measurement)
 
 
-def _fastapi(durations: Durations, data: Path) -> Measurement:
-    options = http.Options(peers=(), warmup_s=durations.warmup_s, window_s=durations.window_s)
-    peer, everyone = FastApi(), people.make(USERS)
-    with ExitStack() as stack:
-        stack.callback(peer.stop)
-        peer.start(data, everyone)
-        return http.measure(peer, everyone, options, Wrk("wrk"), data)
-
-
 def _etcd(durations: Durations, data: Path) -> Measurement:
     peer = Etcd(durations)
     with ExitStack() as stack:
@@ -199,4 +182,4 @@ def _etcd(durations: Durations, data: Path) -> Measurement:
         return peer.measure_one(Point(kind=Kind.PUT, connections=1))
 
 
-_PEERS = {"fastapi": _fastapi, "etcd": _etcd}
+_PEERS = {"etcd": _etcd}

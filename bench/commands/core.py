@@ -1,4 +1,4 @@
-"""`python -m bench core`: kvstore and other stores on one machine in one run, one store at a time.
+"""`python -m bench core`: kvstore and etcd on one machine in one run, one store at a time.
 
 Each round starts every store anew, and every second round reverses their order. The first round measures everything.
 The other rounds measure only what the README's table needs, which shows the median and the range of all rounds.
@@ -26,8 +26,7 @@ from bench.common import machine
 from bench.common.cluster import MeasuredCluster, leader_of, prepare
 from bench.common.processes import run_tool
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
-from bench.peers.etcd import Etcd
-from bench.peers.peer import Durations, Peer
+from bench.peers.etcd import Durations, Etcd
 from bench.peers.postgres import Postgres
 from bench.peers.redis import Redis
 from bench.store import load, workloads
@@ -36,7 +35,7 @@ from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
-# Every round measures these for kvstore, because the README and the docs need them.
+# Every round measures these for kvstore, including the rows of the README's table.
 _EVERY_ROUND = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
@@ -71,12 +70,10 @@ class Options(Struct, frozen=True, kw_only=True):
 def run(options: Options, console: Console) -> Report:
     """Measure and print. Raises BenchError if a store is not installed, a request is refused or a node ends."""
     durations = Durations(options.keys, options.warmup_s, options.window_s, options.generators)
-    peers = open_peers(options.peers, durations)
+    peers = {"etcd": Etcd(durations)} if "etcd" in options.peers else {}
     started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name)
-        # PostgreSQL runs as another user, and must reach its own directory below this one. It can read nothing else.
-        os.chmod(scratch, 0o711)
         runner = _Runner(options, peers, scratch, console)
         described = machine.describe(scratch)
         ceiling = () if options.is_brief else tuple(runner.ceiling())
@@ -104,7 +101,7 @@ def _commit() -> str:
 
 
 class _Runner:
-    def __init__(self, options: Options, peers: dict[str, Peer], scratch: Path, console: Console) -> None:
+    def __init__(self, options: Options, peers: dict[str, Etcd], scratch: Path, console: Console) -> None:
         self._options = options
         self._peers = peers
         self._scratch = scratch
@@ -177,12 +174,3 @@ class _Runner:
             style="dim",
         )
         return msgspec.structs.replace(one, round=turn)
-
-
-def open_peers(names: Sequence[str], durations: Durations) -> dict[str, Peer]:
-    """Return the named stores, not started yet. Raises BenchError if a name is unknown or a store is not installed."""
-    known: dict[str, type[Etcd] | type[Postgres] | type[Redis]] = {"etcd": Etcd, "postgres": Postgres, "redis": Redis}
-    unknown = [name for name in names if name not in known]
-    if unknown:
-        raise BenchError(f"no such peer: {', '.join(unknown)}; there are {', '.join(known)}, and `none`")
-    return {name: known[name](durations) for name in names}

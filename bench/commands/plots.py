@@ -20,7 +20,7 @@ _WIDTH_INCHES = 10
 
 
 def throughput(measurements: Sequence[Measurement]) -> Figure:
-    """Draw one panel for each workload of the store, with one line for each system or variant of the workload."""
+    """Draw one panel for each workload of the store, with one line for each system."""
     figure = Figure((_WIDTH_INCHES, 6), layout="constrained")
     figure.suptitle("Throughput over connections, one request in flight on each")
     plain = sorted((one for one in measurements if one.pipeline == 1), key=lambda one: one.connections)
@@ -31,8 +31,8 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
         axes = figure.add_subplot(2, 3, place, title=kind, xlabel="connections", ylabel="per second", xscale="log")
         lines: dict[str, dict[int, float]] = {}
         for one in plain:
-            if one.workload.partition(",")[0] == kind:
-                lines.setdefault(one.system + one.workload.removeprefix(kind), {})[one.connections] = one.per_second
+            if one.workload == kind:
+                lines.setdefault(one.system, {})[one.connections] = one.per_second
         for name, line in lines.items():
             color = colors.setdefault(name, f"C{len(colors)}")
             (legend[name],) = axes.plot(list(line), list(line.values()), "o-", color=color)
@@ -63,35 +63,6 @@ def cpu_time(measurements: Sequence[Measurement]) -> Figure:
     return figure
 
 
-def latency(steps: Sequence[Latencies]) -> Figure:
-    figure, axes = _milliseconds("Latency over load, open loop", "planned writes per second")
-    rates = [step.per_second for step in steps]
-    axes.plot(rates, [step.p999_ms for step in steps], "o-", label="p99.9")
-    axes.plot(rates, [step.p99_ms for step in steps], "o-", label="p99")
-    axes.plot(rates, [step.p50_ms for step in steps], "o-", label="p50")
-    axes.set_xlim(left=0)
-    figure.legend(loc="outside right upper")
-    return figure
-
-
-def timeline(tail: Tail) -> Figure:
-    figure, axes = _milliseconds("The highest latency in each second, first round", "seconds")
-    first = tail.ours[0]
-    axes.plot([one.at_s for one in first.slowest], [one.latency_ms for one in first.slowest], linewidth=1)
-    if tail.etcd_p999_ms is not None:
-        axes.axhline(tail.etcd_p999_ms, color="gray", linestyle="--", label="etcd's p99.9")
-    spans = [*(span for span, _ in first.phases), *first.jobs]
-    # Phases fill the whole height. Flushes and compactions are marks at the bottom.
-    heights = {"backup": (0.0, 1.0), "join": (0.0, 1.0), "flush": (0.0, 0.03), "compaction": (0.03, 0.03)}
-    for color, (name, height) in enumerate(heights.items(), 1):
-        if bars := [(span.begin_s, span.end_s - span.begin_s) for span in spans if span.name == name]:
-            axes.broken_barh(
-                bars, height, transform=axes.get_xaxis_transform(), color=f"C{color}", alpha=0.3, label=name
-            )
-    figure.legend(loc="outside right upper")
-    return figure
-
-
 def crowds(results: Sequence[Result]) -> Figure:
     """Draw one panel for each main figure, with a bar for the median of each scenario and system."""
     figure = Figure((_WIDTH_INCHES + 2, 7), layout="constrained")
@@ -117,13 +88,3 @@ def crowds(results: Sequence[Result]) -> Figure:
         axes.grid(axis="y", alpha=0.3)
     figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(systems))
     return figure
-
-
-def _milliseconds(title: str, along: str) -> tuple[Figure, Axes]:
-    figure = Figure((_WIDTH_INCHES, 4), layout="constrained")
-    axes = figure.add_subplot(title=title, xlabel=along, ylabel="ms", yscale="log")
-    axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    axes.yaxis.set_major_formatter("{x:g}")
-    axes.minorticks_off()
-    axes.grid(alpha=0.3)
-    return figure, axes

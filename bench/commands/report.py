@@ -9,22 +9,22 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.common.results import Machine, Measurement, Report, merge_rounds
-from bench.web.websystem import Workload
+from bench.sale.orders import Workload
 
 OURS = "kvstore (3 nodes)"
 GIVEN = "kvstore (at the given endpoints)"
-_WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000", *Workload)
+_WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000")
 
 
-def show(report: Report, console: Console, ours: str = OURS) -> None:
-    """Print a report. `ours` is the system that the others are compared with."""
+def show(report: Report, console: Console) -> None:
+    """Print a report."""
     console.print(
         f"\n{machine_line(report.machine)}\n"
         f"{report.started}: {report.command}; windows of {report.window_s:g} s after {report.warmup_s:g} s",
         highlight=False,
     )
     merged = merge_rounds(report.measurements)
-    console.print(_table(merged, ours))
+    console.print(_table(merged))
     for one in report.generator_ceiling:
         cpu = one.cpu_us_per_op["generator"]
         console.print(
@@ -55,23 +55,22 @@ def noise(measurements: Sequence[Measurement]) -> str:
     )
 
 
-def _table(merged: Sequence[Measurement], our_name: str) -> Table:
+def _table(merged: Sequence[Measurement]) -> Table:
     table = Table(title="One window per line; the median one if there were several rounds", title_justify="left")
     for column in ("workload", "conns", "system"):
         table.add_column(column, no_wrap=True)
     for column in ("per second", "ours is", "p50 ms", "p99 ms", "p99.9 ms"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("CPU µs per operation")
-    ours = {(one.workload, one.connections, one.pipeline): one for one in merged if one.system == our_name}
+    ours = {(one.workload, one.connections, one.pipeline): one for one in merged if one.system == OURS}
     last = None
-    for one in sorted(merged, key=lambda one: _order(one, our_name)):
-        # Compare a variant of a workload ("order-hot, 2 rows") with our result for the plain name.
-        point = (one.workload.partition(",")[0], one.connections, one.pipeline)
+    for one in sorted(merged, key=lambda one: _order(one)):
+        point = (one.workload, one.connections, one.pipeline)
         if last is not None and point != last:
             table.add_section()
         last = point
         mine = ours.get(point)
-        ratio = f"{mine.per_second / one.per_second:.2f}x" if mine is not None and one.system != our_name else ""
+        ratio = f"{mine.per_second / one.per_second:.2f}x" if mine is not None and one.system != OURS else ""
         table.add_row(
             one.workload,
             f"{one.connections} x {one.pipeline}" if one.pipeline > 1 else str(one.connections),
@@ -80,15 +79,14 @@ def _table(merged: Sequence[Measurement], our_name: str) -> Table:
             ratio,
             *("" if value is None else f"{value:.3f}" for value in (one.p50_ms, one.p99_ms, one.p999_ms)),
             ", ".join(f"{name} {value:.1f}" for name, value in one.cpu_us_per_op.items()),
-            style="bold" if one.system == our_name else None,
+            style="bold" if one.system == OURS else None,
         )
     return table
 
 
-def _order(one: Measurement, our_name: str) -> tuple[int, int, int, bool, str, str]:
-    workload = one.workload.partition(",")[0]
-    rank = _WORKLOADS.index(workload) if workload in _WORKLOADS else len(_WORKLOADS)
-    return rank, one.pipeline, one.connections, one.system != our_name, one.system, one.workload
+def _order(one: Measurement) -> tuple[int, int, int, bool, str, str]:
+    rank = _WORKLOADS.index(one.workload)
+    return rank, one.pipeline, one.connections, one.system != OURS, one.system, one.workload
 
 
 def command_line(arguments: Sequence[str]) -> str:

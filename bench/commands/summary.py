@@ -1,6 +1,6 @@
-"""`python -m bench report`: runs `core`, `visit`, `sale`, `http`, the open loop and `tail`, and makes one page.
+"""`python -m bench report`: runs `core`, `visit` and `sale`, and makes one page.
 
-Each part writes its figures into a JSON file. The page, the plots and the tables of the docs are made from these alone.
+Each part writes its figures into a JSON file. The page, the plots and the README's tables are made from these alone.
 """
 
 from __future__ import annotations
@@ -20,25 +20,24 @@ from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, merge_rounds, write_json
 from tests.support.rig.cluster import ROOT
 
-_STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
+_PEERS = ("etcd", "fastapi", "oscar")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Measure the store, visits, paid sales, the services and other systems (the peers), and then tail "
-        "latency. Write one report with plots. It takes long, and needs `make bench-deps`."
+        "Measure the store, visits and paid sales against other systems (the peers). "
+        "Write one report with plots. It takes long, and needs `make bench-deps`."
     )
-    add, peers = parser.add_argument, (*_STORES, *_SERVICES, "oscar")
-    add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
-    add("--peers", type=some_of(peers), default=",".join(peers), help="some of %(default)s; or none")
+    add = parser.add_argument
+    add("--quick", action="store_true", help="one round with short windows")
+    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="some of %(default)s; or none")
     add("--rounds", type=between(1, 100), help="how often each system is measured (default: 5; quick: 1)")
     add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
-    add("--seconds", type=between(1, 7200), help="length of the tail's steady phase (default: 120; quick: 20)")
     add("--replay", type=Path, metavar="FILE", help="also place the real orders of this file, with tax and documents")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="DIRECTORY", help="do not measure; draw the report from these JSON files")
-    add("--docs", action="store_true", help="also write the tables of README.md and of the docs")
+    add("--docs", action="store_true", help="also write the tables of README.md")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
@@ -51,34 +50,24 @@ def run(options: argparse.Namespace, console: Console) -> int:
     page.write_text("\n\n".join(_paragraphs(summary, options.out)) + "\n", encoding="utf-8")
     console.out(f"\n{tables.overview(summary)}\n\nopen {page}", highlight=False)
     if options.docs:
-        for path, name, table in tables.of_pages(summary):
-            file = ROOT / path
+        file = ROOT / "README.md"
+        for name, table in tables.readme_tables(summary):
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
-            console.print(f"the table '{name}' is written to {path}", highlight=False)
+            console.print(f"the table '{name}' is written to {file.name}", highlight=False)
     return 0
 
 
 def _measure(options: argparse.Namespace, console: Console) -> None:
     """Write the results after each part. So a late failure does not lose the earlier parts."""
-    files = {name: options.out / f"{name}.json" for name in ("core", *tables.SHOPS, "http", "load", "tail")}
+    files = {name: options.out / f"{name}.json" for name in ("core", *tables.SHOPS)}
     for file in files.values():
         file.unlink(missing_ok=True)  # otherwise a failure would leave the parts of two runs
     window_s = options.window or (2 if options.quick else 10)
-    shared = {
-        "rounds": options.rounds or (1 if options.quick else ROUNDS_MIN),
-        "window_s": window_s,
-        "warmup_s": 1.0 if options.quick else 2.0,
-        "scratch": options.scratch,
-    }
-    stores = core.Options(peers=tuple(name for name in _STORES if name in options.peers), **shared)
-    services = http.Options(peers=tuple(name for name in _SERVICES if name in options.peers), **shared)
-    writes = tail.Options(steady_s=20, records=20_000) if options.quick else tail.Options()
-    writes = msgspec.structs.replace(
-        writes,
-        rounds=stores.rounds,
-        steady_s=options.seconds or writes.steady_s,
-        most_s=2 * window_s,
-        with_etcd="etcd" in options.peers,
+    stores = core.Options(
+        peers=("etcd",) if "etcd" in options.peers else (),
+        rounds=options.rounds or (1 if options.quick else ROUNDS_MIN),
+        window_s=window_s,
+        warmup_s=1.0 if options.quick else 2.0,
         scratch=options.scratch,
     )
     write_json(files["core"], core.run(stores, console), console)
@@ -96,33 +85,23 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
         chosen = parser.parse_args(arguments)
         vars(chosen).update(window=window_s, scratch=options.scratch, json=files[name])
         command.run(chosen, console)
-    write_json(files["http"], http.run(services, console), console)
-    write_json(files["load"], tail.over_load(writes, window_s, console), console)
-    write_json(files["tail"], tail.measure(writes, console), console)
 
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     """Yield the paragraphs of the page, and write its plots into `out`."""
     from bench.commands import plots  # matplotlib is slow to import, and the other commands do not need it
 
-    merged = merge_rounds(summary.measurements)
+    merged = merge_rounds(summary.store.measurements)
     yield "# Benchmark report"
     yield tables.overview(summary)
     yield "`bench/README.md` explains each figure."
-    if summary.sales:
-        yield f"## Paid sales\n\n{tables.sales(summary.sales)}"
     sections = [
-        ("Throughput over connections", "throughput.svg", plots.throughput(merged), ""),
-        ("CPU time for each operation", "cpu.svg", plots.cpu_time(merged), ""),
+        ("Throughput over connections", "throughput.svg", plots.throughput(merged)),
+        ("CPU time for each operation", "cpu.svg", plots.cpu_time(merged)),
     ]
-    if summary.over_load:
-        steps = tail.latency_table("per second", [(number(one.per_second), one) for one in summary.over_load])
-        sections.append(("Latency over load", "latency.svg", plots.latency(summary.over_load), steps))
-    if summary.long_run is not None:
-        sections.append(("The tail", "tail.svg", plots.timeline(summary.long_run), tail.describe(summary.long_run)))
-    for title, file, figure, text in sections:
+    for title, file, figure in sections:
         figure.savefig(out / file)
-        yield f"## {title}\n\n![{title}]({file})\n\n{text}".strip()
+        yield f"## {title}\n\n![{title}]({file})"
     yield "## All measurements\n\nEach line is the round with the median throughput."
     yield markdown.table(
         ("workload", "connections x in flight", "system", "per second", "p50 ms", "p99 ms", "p99.9 ms", "CPU µs"),

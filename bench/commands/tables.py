@@ -1,4 +1,4 @@
-"""The tables of the README and of the docs, made from the JSON files of the benchmarks. Nobody types their figures."""
+"""The tables of the README, made from the JSON files of the benchmarks. Nobody types their figures."""
 
 from __future__ import annotations
 
@@ -21,41 +21,22 @@ from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD as SALES
+from bench.sale.orders import Workload
 from bench.store.paced import Latencies
-from bench.web.websystem import Workload
 
 _T = TypeVar("_T")
-_OURS = (report.OURS, http.OURS)
-# The columns of the table of costs, and the names that the benchmarks have for their processes.
-_COLUMNS = {
-    "leader": ["leader"],
-    "two followers": ["followers"],
-    "service": ["services", "orders"],
-    "worker": ["worker"],
-}
 
 
 class Summary(Struct, kw_only=True):
     """The results of all parts that have run. `shops` has each run of visits or sales, by the name of its file."""
 
     store: Report
-    services: Report | None = None
     shops: dict[str, Comparison] = {}
-    over_load: list[Latencies] = []
-    long_run: tail.Tail | None = None
     crowds: crowd.Crowds | None = None
-
-    @property
-    def measurements(self) -> tuple[Measurement, ...]:
-        return self.store.measurements + (self.services.measurements if self.services else ())
-
-    @property
-    def sales(self) -> list[Comparison]:
-        return [run for name, run in self.shops.items() if name.startswith("sale")]
 
 
 class _Row(Struct, frozen=True):
-    """A row of the README's table, or only of the table of costs."""
+    """A row of the README's table."""
 
     name: str
     workload: str
@@ -70,20 +51,12 @@ _STORE_ROWS = (
     _Row("put, 256 connections", "put", 256),
     _Row("put, 1 connection, p50", "put", 1, is_latency=True),
 )
-_COST_ROWS = (
-    _Row("unpaid order of one hot product", Workload.ORDERS, http.CONNECTIONS),
-    _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS),
-    _Row("transaction on one hot product, 64 connections", "order-hot", 64),
-    _Row("transaction on 1,000 products, 64 connections", "order-1000", 64),
-    *_STORE_ROWS,
-)
 
 
 def read(directory: Path) -> Summary:
     """Read the results that the commands wrote with `--json`. Raises BenchError.
 
-    `core.json` is required. `visit.json`, `sale*.json`, `http.json`, `load.json`, `tail.json` and `crowd.json` are
-    optional.
+    `core.json` is required. `crowd.json` and the files named in `SHOPS` are optional.
     """
 
     def part(file: Path, kind: type[_T]) -> _T:
@@ -95,35 +68,18 @@ def read(directory: Path) -> Summary:
     def optional(name: str, kind: type[_T]) -> _T | None:
         return part(directory / name, kind) if (directory / name).exists() else None
 
-    shops = {
-        file.stem: part(file, Comparison)
-        for pattern in ("visit", "sale*")
-        for file in directory.glob(f"{pattern}.json")
-    }
     return Summary(
         store=part(directory / "core.json", Report),
-        services=optional("http.json", Report),
-        shops={name: shops[name] for name in (*SHOPS, *sorted(shops)) if name in shops},
-        over_load=optional("load.json", list[Latencies]) or [],
-        long_run=optional("tail.json", tail.Tail),
+        shops={name: run for name in SHOPS if (run := optional(f"{name}.json", Comparison))},
         crowds=optional("crowd.json", crowd.Crowds),
     )
 
 
-def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
-    """Yield the page, the name and the text of each table whose figures were measured."""
-    yield "README.md", "figures", overview(summary, ROUNDS_MIN)
+def readme_tables(summary: Summary) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each README table whose figures were measured."""
+    yield "figures", overview(summary, ROUNDS_MIN)
     if summary.crowds is not None:
-        yield "README.md", "crowd", _crowd(summary.crowds)
-    yield "docs/store/performance.md", "costs", _costs(summary)
-    if summary.sales:
-        yield "docs/store/performance.md", "sales", sales(summary.sales)
-    if bare := summary.shops.get("sale-bare"):
-        origin = _wrapped(f"From `{bare.command}`, on {report.machine_line(bare.machine)}.")
-        yield "docs/operate/scale.md", "cores", f"{origin}\n\n{cores.describe(_first_shop(bare))}"
-    if summary.long_run is not None:
-        load = _wrapped(tail.load_line(summary.long_run))
-        yield "docs/store/performance.md", "tail", f"{load}\n\n{tail.beside_etcd(summary.long_run)}"
+        yield "crowd", _crowd(summary.crowds)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -149,32 +105,11 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     rows = [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     for row in _STORE_ROWS:
         ours, theirs = (
-            pick(summary.measurements, one, row.workload, row.connections) for one in (report.OURS, etcd.SYSTEM)
+            pick(summary.store.measurements, one, row.workload, row.connections) for one in (report.OURS, etcd.SYSTEM)
         )
         if ours:
             rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
     return f"{_wrapped(origin)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
-
-
-def sales(runs: Sequence[Comparison]) -> str:
-    """Return the throughput and the leader's CPU time of each shop. Ratios are to the first shop of each run."""
-    parts = []
-    for run in runs:
-        measured = [one for one in run.measurements if one.workload == SALES]
-        if not measured:
-            raise BenchError(f"`{run.command}` has measured no paid sales. Give its file another name")
-        first, rows = _of(measured, measured[0].system), []
-        for system in dict.fromkeys(one.system for one in measured):
-            rounds, cells = _of(measured, system), [system]
-            for figure in (_rate, _leader_us):
-                values = [figure(one) for one in rounds]
-                is_compared = rounds != first and all(values)
-                ratios = [value / figure(one) for value, one in zip(values, first, strict=True)] if is_compared else []
-                cells += [compare.spread(some) if any(some) else "" for some in (values, ratios)]
-            rows.append(cells)
-        table = markdown.table(("shop", "sales a second", "ratio", "leader µs", "ratio"), rows)
-        parts.append(f"{_wrapped(f'`{run.command}` {report.noise(measured)}')}\n\n{table}")
-    return "\n\n".join(parts)
 
 
 def _crowd(run: crowd.Crowds) -> str:
@@ -203,29 +138,8 @@ def _leader_us(one: Measurement) -> float:
     return one.cpu_us_per_op.get("leader", 0.0)
 
 
-def _costs(summary: Summary) -> str:
-    """Return the CPU time of our processes for each kind of sale and of request."""
-    runs = {name: run for name, run in summary.shops.items() if name in SHOPS and name.startswith("sale")}
-    operations = {SHOPS[name]: _first_shop(run) for name, run in runs.items()}
-    for row in _COST_ROWS:
-        found = (pick(summary.measurements, ours, row.workload, row.connections) for ours in _OURS)
-        operations[row.name.removesuffix(", p50")] = next(filter(None, found), [])
-
-    def cost(rounds: Sequence[Measurement], roles: Sequence[str]) -> str:
-        return number(median(sum(one.cpu_us_per_op.get(role, 0) for role in roles) for one in rounds) or None)
-
-    return markdown.table(
-        ("µs of CPU time", *_COLUMNS),
-        [(name, *(cost(some, roles) for roles in _COLUMNS.values())) for name, some in operations.items() if some],
-    )
-
-
 def _of(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
     return [one for one in measurements if one.system == system]
-
-
-def _first_shop(run: Comparison) -> list[Measurement]:
-    return _of(run.measurements, run.measurements[0].system)
 
 
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:

@@ -28,8 +28,8 @@ from bench.crowd.shop import ShopBehindProxy
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
 from bench.sale import measure as sale
 from bench.sale.connections import Connections
+from bench.sale.orders import STOCK
 from bench.visit.visitors import Catalogue
-from bench.web.websystem import STOCK
 from demo.sandbox.records import ChargeBody
 
 AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"

@@ -17,7 +17,6 @@ from msgspec import Struct, field
 
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError, Measurement
-from bench.peers.peer import Durations
 from bench.store import etcd_grpc, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
@@ -26,8 +25,6 @@ from tests.support.rig.process import Process, wait_until
 
 SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3
-# The largest value that fits into one message of our client, with room for its key.
-VALUE_BYTES_MAX = 16_000
 # etcd keeps all history unless it is told otherwise, which saves it work. This is the largest quota that it advises.
 _QUOTA_BYTES = 8 << 30
 # `fill` keeps this many transactions in flight. Each has at most 128 operations, which is etcd's limit.
@@ -50,6 +47,18 @@ class _Node(Struct, frozen=True):
 
     endpoint: str = field(name="Endpoint")
     status: _Status = field(name="Status")
+
+
+class Durations:
+    """The length of every load, the number of keys and of generator processes; the same for all systems of a run."""
+
+    __slots__ = ("generators", "keys", "warmup_s", "window_s")
+
+    def __init__(self, keys: int, warmup_s: float, window_s: float, generators: int = 1) -> None:
+        self.generators = generators
+        self.keys = keys
+        self.warmup_s = warmup_s
+        self.window_s = window_s
 
 
 class Etcd:

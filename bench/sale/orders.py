@@ -14,9 +14,10 @@ from msgspec import Struct
 
 from bench.common.results import BenchError
 from bench.sale.system import Product
-from bench.web.websystem import PRICE
 
-# Enough that no row of a peer's stock is a bottleneck. `python -m bench http` measures one hot product.
+PRICE, CURRENCY = 2995, "EUR"
+STOCK = 10**9  # more than any run sells, because a rejected order fails the run
+# Enough that no row of a peer's stock is a bottleneck.
 PRODUCTS = 100
 # More than there are buyers by default, so a customer seldom has two unpaid orders.
 CUSTOMERS = 2000

@@ -23,8 +23,8 @@ from bench.common import machine
 from bench.common.cluster import NODES, MeasuredCluster
 from bench.common.results import BenchError
 from bench.sale.connections import Connections
+from bench.sale.orders import CURRENCY, STOCK
 from bench.sale.system import COUPON, Product, Setup
-from bench.web.websystem import CURRENCY, STOCK
 from demo.seed.prices import INVOICING
 from services.admin.access_keys import give_access
 from services.admin.audit.orders.orders import ORDERS

@@ -21,10 +21,10 @@ from bench.common import machine
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError, Measurement
 from bench.peers.postgres_server import PostgresServer
+from bench.sale.orders import STOCK
 from bench.visit.browser import Browser
 from bench.visit.measure import Load, Run
 from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, email_of
-from bench.web.websystem import STOCK
 from demo.seed.load import seed_image, wanted_images
 from demo.seed.products import SeedProduct
 from services.pages.visitor.visit import SHARED_TTL_S

@@ -1,7 +1,8 @@
-"""Starts the order service of `orders.py` under uvicorn, and its PostgreSQL."""
+"""Helpers that start the peer's service under uvicorn and set up its database."""
 
 from __future__ import annotations
 
+import urllib.request
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -10,59 +11,16 @@ from bench.common.results import BenchError
 from bench.peers import postgres_server
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import orders
+from bench.sale.orders import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
 from bench.web.people import People
-from bench.web.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
 from services.users.authentication.signing_keys import KeyRing
 from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python
+from tests.support.rig.process import Process, python, wait_until
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
 READY = "Application startup complete"  # each process of uvicorn prints this
-_TABLES = ("orders", "order_event", "job", "idempotency")  # each gets one row for each order
+_PROBE_TIMEOUT_S = 10.0
 _SCHEMA = Path(__file__).with_name("orders.sql")
-
-
-class FastApi:
-    name = SYSTEM
-    workload = Workload.ORDERS
-
-    def __init__(self) -> None:
-        self.url = ""
-        self._database = PostgresServer()
-        self._service: Process | None = None
-
-    def start(self, scratch: Path, people: People) -> None:
-        self._database.start(scratch)
-        self._database.run_script("schema.sql", schema(people.ring))
-        (port,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{port}"
-        variables = {orders.DSN: dsn(scratch)}
-        self._service = uvicorn(orders.__name__, port, PROCESSES, scratch, variables)
-        wait_ready(self._service, self.url, READY)
-
-    def cpu_seconds(self) -> Mapping[str, float]:
-        assert self._service is not None
-        return {"database": self._database.cpu_seconds(), "services": machine.tree_seconds(self._service.pid)}
-
-    def taken(self) -> int:
-        """Return how many items were taken from stock. Raises BenchError if any table has another number of rows."""
-        counts = ", ".join(f"(SELECT count(*) FROM {table})" for table in _TABLES)
-        found = self._database.sql("-c", f"SELECT {STOCK} - on_hand, reserved, {counts} FROM stock WHERE sku = '{SKU}'")
-        taken, *others = map(int, found.split("|"))
-        if any(count != taken for count in others):
-            raise BenchError(f"{SYSTEM}: {taken} were taken from stock; reserved and rows of orders: {others}")
-        return taken
-
-    def check(self) -> None:
-        assert self._service is not None
-        self._service.check()
-        self._database.check()
-
-    def stop(self) -> None:
-        if self._service is not None:
-            self._service.stop()
-            self._service = None
-        self._database.stop()
 
 
 def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
@@ -73,12 +31,29 @@ def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: di
     return Process(scratch / "uvicorn.log", command, environment=variables).start()
 
 
+def wait_ready(server: Process, url: str, message: str, processes: int) -> None:
+    """Wait until every process has printed `message`, and `/readyz` responds with 200. Raises ProcessError.
+
+    If connections were opened before all processes listen, all of them would go to the first process.
+    """
+
+    def is_ready() -> bool:
+        try:
+            with urllib.request.urlopen(f"{url}/readyz", timeout=_PROBE_TIMEOUT_S) as response:
+                return bool(response.status == 200)
+        except OSError:  # not listening or not ready yet; `wait_until` checks whether it has ended
+            return False
+
+    server.wait_for_log(message, processes)
+    wait_until(f"{server.name} to be ready", is_ready, [server])
+
+
 def dsn(directory: Path) -> str:
     """Return the address of the database with its socket in this directory."""
     return f"postgresql://{postgres_server.USER}@/{postgres_server.DATABASE}?host={directory}"
 
 
-def schema(ring: KeyRing, products: Iterable[tuple[str, str, int]] = ((SKU, PRODUCT_NAME, PRICE),)) -> str:
+def schema(ring: KeyRing, products: Iterable[tuple[str, str, int]]) -> str:
     """Return the SQL that makes the tables, the key and the products, each of which is a SKU, a name and a price.
     Orders do not need accounts, here or in ours."""
     rows = ", ".join(f"({_quoted(sku)}, {_quoted(name)}, {price}, '{CURRENCY}', 1)" for sku, name, price in products)

@@ -1,7 +1,7 @@
-"""An order service with FastAPI and asyncpg: `POST /v1/orders`, with the same guarantees as ours.
+"""Order placement for the service in `sales.py`, with the same guarantees as ours.
 
 An order is one round trip to PostgreSQL (`place_order` in `orders.sql`). Product records and verified tokens are cached
-as in ours. `BENCH_POSTGRES` is the address of the database. uvicorn runs two processes of this.
+as in ours. `BENCH_POSTGRES` is the address of the database.
 """
 
 from __future__ import annotations
@@ -23,9 +23,6 @@ from bench.peers.web.tokens import Caller, Refused, TokenCheck
 from services.shared.store.ids import Ids, now_ms, order_number, timestamp
 
 DSN = "BENCH_POSTGRES"
-# Connections of one process: the fastest of 2, 4, 8, 16 and 32. With fewer, the process has no work while they wait for
-# the disk. With more, only the queue for the locked stock row gets longer.
-CONNECTIONS = 16
 EXPIRY_MS = 30 * 60 * 1000
 # An attempt fails only if staff changed a product after it was cached, or if another process drew the same id.
 _ATTEMPTS_MAX = 8
@@ -33,19 +30,6 @@ _KEY = re.compile(r"\A[!-~]{1,255}\Z")
 _PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
 _REFUSE = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
 _encode = msgspec.json.Encoder().encode
-
-
-class Line(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
-    sku: Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")]
-    quantity: Annotated[int, Field(ge=1, le=1_000_000)]
-
-
-class Placement(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
-    lines: Annotated[list[Line], Field(min_length=1, max_length=100)]
 
 
 class Wanted(NamedTuple):
@@ -102,10 +86,6 @@ class Orders:
         if key is None or not _KEY.match(key):
             return problem(400, "invalid_idempotency_key" if key else "idempotency_key_required")
         return caller.user_id, f"{caller.user_id} POST {path} {key}"
-
-    async def place(self, request: Request, placement: Placement) -> Response:
-        lines = [(line.sku, line.quantity) for line in placement.lines]
-        return await self._place(request, Wanted(lines, fingerprint_of(lines)))
 
     async def _place(self, request: Request, wanted: Wanted) -> Response:
         allowed = await self.scope(request, "/v1/orders")
@@ -220,22 +200,5 @@ def open_pool(size: int) -> Any:
     return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=PlainConnection)
 
 
-@asynccontextmanager
-async def _lifespan(application: FastAPI) -> AsyncIterator[None]:
-    async with open_pool(CONNECTIONS) as pool:
-        application.state.orders = Orders(pool)
-        yield
-
-
-app = FastAPI(lifespan=_lifespan)
-
-
-@app.get("/readyz")
 async def readyz() -> Response:
     return Response(status_code=200)
-
-
-@app.post("/v1/orders")
-async def place_order(request: Request, placement: Placement) -> Response:
-    orders: Orders = app.state.orders
-    return await orders.place(request, placement)

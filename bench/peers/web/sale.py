@@ -14,8 +14,8 @@ from bench.common import machine
 from bench.common.results import BenchError
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi, orders, sales, worker
+from bench.sale.orders import STOCK, wait_ready
 from bench.sale.system import Setup
-from bench.web.websystem import STOCK, wait_ready
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import Books, ProviderUnknown
 from services.shared.events.signatures import new_secret
@@ -89,7 +89,7 @@ class FastApiSale:
             log = directory / f"worker-{number}.log"
             self._servers.append(Process(log, command, environment=variables).start())
         service, *workers = self._servers
-        wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
+        fastapi.wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
         for one in workers:
             one.wait_for_log(worker.READY)
 
