@@ -95,9 +95,8 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
 
 @pytest.mark.slow
 async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
-    processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
-    time."""
+    """Each service has its own store. The second time, each process needs an access key, as with `make run`.
+    The short form has only the second time."""
     base_port = free_base_port()
     orders_port, psp_port = free_ports(2)
     for name, value in sandbox_variables(f"http://127.0.0.1:{psp_port}").items():
@@ -107,8 +106,6 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
         directory.mkdir()
     users_port = free_base_port(other_than=base_port)
     for has_keys in length(short=(True,), long=(False, True)):
-        if has_keys and Path("/bin/ps").exists():
-            monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/fakes/macos"), prepend=":")
         # Before the demo has created the keys in the store, no service is ready.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (

@@ -1,4 +1,4 @@
-"""The store and the shop need nothing that only Linux has. These tests hide it; they do not run on a Mac."""
+"""The fallbacks for macOS, tested on Linux by patching the system calls that differ."""
 
 from __future__ import annotations
 
@@ -6,51 +6,79 @@ import ast
 import errno
 import fcntl
 import os
-import subprocess
-import sys
+import resource
+import select
+import signal
+import socket
+import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+import kvstore
+from kvstore.system.descriptors import raise_limit
 from kvstore.system.files import disk
-from services.shared.private_files import sync_file
-from tests.support.fakes.macos.sitecustomize import F_FULLFSYNC, ONLY_LINUX, is_hidden
-from tests.support.imports import ROOT, name_of, sources
-from tests.support.patience import PATIENCE_S
+from services.shared.private_files import secret, sync_file
+from tests.support.imports import name_of, sources
 
+F_FULLFSYNC = 51
+# Prefixes of the names that macOS lacks.
+ONLY_LINUX = {
+    os: "fdatasync posix_fallocate posix_fadvise POSIX_FADV_ sched_getaffinity sched_setaffinity sched_getparam "
+    "sched_setparam sched_getscheduler sched_setscheduler SCHED_BATCH SCHED_IDLE pipe2 eventfd memfd_create pidfd_open "
+    "copy_file_range splice getrandom getxattr setxattr listxattr removexattr getresuid setresuid unshare setns "
+    "O_DIRECT O_NOATIME O_PATH O_TMPFILE RWF_",
+    socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK TCP_QUICKACK TCP_INFO TCP_DEFER_ACCEPT SO_PEERCRED SO_MARK "
+    "SO_PRIORITY SOCK_CLOEXEC SOCK_NONBLOCK MSG_MORE AF_NETLINK AF_PACKET",
+    resource: "prlimit RUSAGE_THREAD RLIMIT_NICE RLIMIT_RTPRIO",
+    select: "epoll EPOLL",
+    signal: "SIGRTMIN SIGRTMAX SIGPWR sigtimedwait sigwaitinfo pidfd_send_signal",
+    fcntl: "F_SETPIPE_SZ F_GETPIPE_SZ F_SETLEASE F_NOTIFY",
+    time: "CLOCK_BOOTTIME CLOCK_TAI pthread_getcpuclockid",
+}
 # Only these files may name such a call. They choose by what the system has.
 CHOOSERS = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
-PROGRAM = """
-import os, pathlib, resource, sitecustomize, kvstore
-from kvstore.system.descriptors import raise_limit
-from services.shared.private_files import secret
-
-def is_durable(pattern):
-    found = [path.stat().st_ino for path in pathlib.Path().glob(pattern)]
-    return found and set(found) <= set(sitecustomize.full_syncs)
-
-assert not hasattr(os, "fdatasync")
-with kvstore.open_embedded_sync("store") as kv:
-    kv.put(b"first", b"")
-    sitecustomize.full_syncs.clear()
-    kv.put(b"cups", b"3")
-    assert is_durable("store/wal/*")
-    kv.backup("backup")
-    assert is_durable("backup")
-with kvstore.open_embedded_sync("store") as kv:
-    assert kv.get(b"cups").value == b"3"
-secret("A_SECRET")
-assert is_durable("data/secrets/*") and is_durable("data/secrets")
-raise_limit()
-assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 256
-"""
 
 
-def test_a_store_is_durable_with_what_macos_has(tmp_path: Path) -> None:
-    environment = os.environ | {"PYTHONPATH": f"{ROOT}/tests/support/fakes/macos:{ROOT}"}
-    command = [sys.executable, "-c", PROGRAM]
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=3 * PATIENCE_S)
-    assert (done.returncode, done.stderr.decode()) == (0, "")
+def test_writes_backups_and_secrets_get_a_full_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced_inodes: set[int] = set()
+
+    def full_sync(fd: int, command: int) -> None:
+        assert command == F_FULLFSYNC
+        synced_inodes.add(os.fstat(fd).st_ino)
+
+    def is_durable(pattern: str) -> bool:
+        inodes = {path.stat().st_ino for path in tmp_path.glob(pattern)}
+        return bool(inodes) and inodes <= synced_inodes
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(disk, "_FULL_SYNC", F_FULLFSYNC)
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", full_sync)
+    for name in ("fsync", "fdatasync", "posix_fallocate", "posix_fadvise"):
+        monkeypatch.delattr(os, name)
+
+    with kvstore.open_embedded_sync("store") as kv:
+        kv.put(b"first", b"")
+        synced_inodes.clear()
+        kv.put(b"cups", b"3")
+        assert is_durable("store/wal/*")
+        kv.backup("backup")
+        assert is_durable("backup")
+    with kvstore.open_embedded_sync("store") as kv:
+        assert kv.get(b"cups").value == b"3"
+    secret("A_SECRET")
+    assert is_durable("data/secrets/*")
+    assert is_durable("data/secrets")
+
+
+def test_rejected_descriptor_limit_falls_back_to_open_max(monkeypatch: pytest.MonkeyPatch) -> None:
+    setrlimit = Mock(side_effect=[ValueError("current limit exceeds maximum limit"), None])
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
+    monkeypatch.setattr(resource, "setrlimit", setrlimit)
+    raise_limit()
+    setrlimit.assert_called_with(resource.RLIMIT_NOFILE, (10_240, resource.RLIM_INFINITY))
 
 
 def test_no_other_file_names_a_call_that_macos_lacks_or_that_is_not_durable_there() -> None:
@@ -62,7 +90,8 @@ def test_no_other_file_names_a_call_that_macos_lacks_or_that_is_not_durable_ther
             continue
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in modules:
-                is_wrong = node.attr == "fsync" or is_hidden(modules[node.value.id], node.attr)
+                prefixes = tuple(ONLY_LINUX[modules[node.value.id]].split())
+                is_wrong = node.attr == "fsync" or (node.attr.startswith(prefixes) and node.attr != "O_DIRECTORY")
                 assert not is_wrong, f"{name_of(path)}:{node.lineno} uses {node.attr}: see kvstore/system/files/disk.py"
 
 

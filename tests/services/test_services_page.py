@@ -48,12 +48,12 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed: apt install curl")
 async def test_every_curl_line_gets_the_response_that_the_page_shows(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also uses the stand-in if there is no curl."""
     monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
-    shell = await _shell(store, paid, tmp_path, shutil.which("curl"))
+    shell = await _shell(store, paid, tmp_path)
     for line in lines_of(TEXT):
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
@@ -77,14 +77,14 @@ async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidS
     assert shell.variables["SAME"] == shell.variables["FIRST"]
 
 
-async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path, curl: str | None) -> Shell:
+async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell:
     for email, password, role in _staff_of(TEXT):
         await create_staff(store, email, password, "Staff", 0, role, replace=False)
     clients = {"USERS": paid.shop.users, "ORDERS": paid.shop.orders}
     variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()}
     directory = tmp_path / "shell"
     directory.mkdir()
-    return Shell(functions_of(TEXT), variables, directory, str(Path(curl).parent) if curl else "")
+    return Shell(functions_of(TEXT), variables, directory)
 
 
 def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:

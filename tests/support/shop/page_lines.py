@@ -7,8 +7,6 @@ ends with a comment that has the expected status, and the values to remember fro
 
 `.total` is a field of the body (`.data.0.id` goes deeper). If the response to a GET does not have that field yet, the
 line is repeated until it does. `until X` is for a stream of events: the line ends when the event X has arrived.
-
-If there is no curl, as in a new Debian, `curl_stand_in.py` replaces it.
 """
 
 from __future__ import annotations
@@ -27,7 +25,6 @@ from msgspec import Struct
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-STAND_IN: Final = Path(__file__).with_name("curl_stand_in.py")
 _BLOCK: Final = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FUNCTION: Final = re.compile(r"^\w+\(\) \{.*$", re.MULTILINE)
 _COMMENT: Final = re.compile(r"\s# (?P<status>\d{3})(?P<keep>( [A-Z_]+=\S+)*)( until (?P<event>[a-z_.]+))?$")
@@ -90,19 +87,13 @@ def _line(number: int, text: str) -> Line:
 class Shell:
     """Runs lines one after the other. `variables` are shared by all of them."""
 
-    def __init__(self, functions: str, variables: dict[str, str], directory: Path, curl: str) -> None:
-        """`curl`: the directory of the real curl, or empty for the stand-in."""
+    def __init__(self, functions: str, variables: dict[str, str], directory: Path) -> None:
         self._functions = functions
         self._directory = directory
         self.variables = variables
-        if not curl:
-            curl = str(directory)
-            stand_in = directory / "curl"
-            stand_in.write_text(f'#!/bin/sh\nexec {sys.executable} -S {STAND_IN} "$@"\n')
-            stand_in.chmod(0o755)
         # Print what a reader would see, and limit the time.
         (directory / ".curlrc").write_text("silent\nshow-error\ninclude\nmax-time = 30\n")
-        path = f"{curl}:{Path(sys.executable).parent}:{os.defpath}"
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = {"PATH": path, "CURL_HOME": str(directory), "NO_PROXY": "*"}
 
     async def run(self, line: Line) -> None:
