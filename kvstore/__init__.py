@@ -4,7 +4,7 @@
         await kv.put(("user", 1), "Ada")
         await kv.txn(success=[kvstore.Add(("stock", 42), -1, min=0), kvstore.Put(("order", 1001), "one")])
 
-- `connect` returns a client of a cluster. `open_embedded` runs a store inside this process. Both provide the asyncio
+- `connect` returns a cluster client. `open_embedded` runs a store inside this process. Both provide the asyncio
   methods of `Client`.
 - `kv.collection("orders", Order)` stores objects, such as dataclasses or Pydantic models, instead of text and bytes.
 - Without asyncio, write `with` instead of `async with`. `kv` is then a `SyncClient`, whose methods block.
@@ -190,7 +190,7 @@ def connect(
     key: str = "",
     server_name: str = "",
 ) -> DualClient:
-    """Return a client of the cluster at `endpoints`. It connects on first use.
+    """Return a client for the cluster at `endpoints`. It connects on first use.
 
         async with kvstore.connect("127.0.0.1:7421,127.0.0.1:7422") as kv:
             await kv.put(("user", 1), "Ada")
@@ -217,7 +217,7 @@ def connect(
     `certificate_unusable`, `key_mismatch` or `file_not_private` if one of the files cannot be used.
     """
     if cluster_id and not (isinstance(cluster_id, str) and cluster_id.isascii() and len(cluster_id) <= 255):
-        raise ValueError("cluster_id must be the id of a cluster, as `kvstore status --output json` shows it")
+        raise ValueError("cluster_id must be a cluster id as shown by `kvstore status --output json`")
     cluster = parse_cluster(
         endpoints, cluster_file=cluster_file, ca=ca, certificate=certificate, key=key, server_name=server_name
     )
@@ -242,7 +242,7 @@ def connect_sync(
     key: str = "",
     server_name: str = "",
 ) -> SyncClient:
-    """Return a blocking client of the cluster at `endpoints`. All threads of the process can share it.
+    """Return a blocking client for the cluster at `endpoints`. All threads of the process can share it.
 
         kv = kvstore.connect_sync("127.0.0.1:7421,127.0.0.1:7422")
         kv.put(("user", 1), "Ada")

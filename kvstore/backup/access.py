@@ -1,17 +1,18 @@
-"""Decides which access keys and revoked certificates a point-in-time restore gets.
+"""Access keys and certificate revocations for a point-in-time restore.
 
-A restore often follows a break-in. It must undo the damage, but not the removal of the stolen key. So the restored
-store gets the keys of the restore point (the *moment*), minus all that was revoked later.
+A restore often follows a breach, and must undo the damage without reinstating the stolen key. The restored store
+therefore gets the keys that existed at the restore point, minus any access that was revoked later.
 
-| after the moment | the restored store has |
+| change after the restore point | result |
 |---|---|
-| a key was removed | no such key |
-| a key lost rights | only the rights that it has had all the time since |
-| a key got a new secret | the new secret. An old one lasts at most for the rest of its overlap |
-| a certificate was revoked | the revocation, even if it was undone again |
-| a key was made, or got more rights | nothing of that, because the thief may have done it |
+| key removed | the key is not restored |
+| permissions reduced | the key keeps only the permissions that it has held continuously |
+| secret rotated | the new secret applies; the old one lasts at most for the rest of its overlap period |
+| certificate revoked | the revocation applies, even if it was later undone |
+| key created, or permissions extended | ignored, because the attacker may have made the change |
 
-The thief may also have removed, rotated or revoked something. So the operator is told of all this, and can `choose`.
+The attacker may also be behind a removal, rotation or revocation, so these decisions are reported to the operator, who
+can override them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ T = TypeVar("T")
 
 
 class SavedAccess(Struct, array_like=True, frozen=True):
-    """All keys and revocations. `changed_at` has the revision and the log time of a key's last change, if known."""
+    """A snapshot of all access keys and certificate revocations.
+
+    `changed_at` maps a key's name to the revision and log time of its last change, if known.
+    """
 
     keys: tuple[AccessKey, ...]
     revoked: dict[str, int]
@@ -37,22 +41,25 @@ class SavedAccess(Struct, array_like=True, frozen=True):
 
 
 class RestoredAccess:
-    """Call `see` with each state that the backup has, in order, from the base of the restore to the end."""
+    """Computes the keys to restore. Call `observe` with every snapshot from the base to the end of the backup."""
 
     def __init__(self) -> None:
         self._at_moment: dict[str, AccessKey] = {}
         self._kept: dict[str, AccessKey] = {}
         self._newest: dict[str, AccessKey] = {}
-        self._is_past: set[str] = set()  # names with a change after the moment
-        self._left_ms: dict[AccessSecret, int] = {}  # of each overlap, when it was first seen
-        self._hashes: set[bytes] = set()  # of all secrets so far
+        self._is_past: set[str] = set()  # keys that changed after the restore point
+        self._left_ms: dict[AccessSecret, int] = {}  # measured when the secret was first seen
+        self._hashes: set[bytes] = set()
         self._was_closed = False
         self._revoked_at_moment: dict[str, int] = {}
         self.revoked: dict[str, int] = {}
 
     def see(self, saved: SavedAccess, log_time_ms: int, is_early: Callable[[str | None], bool]) -> None:
-        """Take the state at one poll. `is_early(name)` says whether the last change of a key was surely not after the
-        moment, and `is_early(None)` says that of the whole state."""
+        """Process the next snapshot.
+
+        `predates_restore(name)` returns whether the key's last change is known to be no later than the restore point.
+        With None, it answers for the whole snapshot.
+        """
         before, self._newest = self._newest, {key.name: key for key in saved.keys}
         self._was_closed |= bool(saved.keys)
         for name in before.keys() | self._newest.keys():
@@ -74,9 +81,8 @@ class RestoredAccess:
         self.revoked |= {name: max(time_s, self.revoked.get(name, 0)) for name, time_s in saved.revoked.items()}
 
     def _after(self, kept: AccessKey, before: AccessKey, later: AccessKey) -> AccessKey:
-        """Return what is left of a kept key when the cluster's key changes from `before` to `later`."""
-        # A rollback of the disks brings secrets back that had expired. They have lower numbers, and so may the next
-        # ones.
+        """Return the restored key, updated for a change of the live key from `before` to `after`."""
+        # A disk rollback can revive expired secrets. These have lower numbers, as may the secrets issued after it.
         held = {secret.sha256: secret.number for secret in kept.secrets}
         is_in_step = any(secret.sha256 in held for secret in before.secrets)
         lowest = max(held.values()) if is_in_step else 0
@@ -88,28 +94,33 @@ class RestoredAccess:
         return replace(_narrowed(kept, later), secrets=secrets or kept.secrets)
 
     def choose(self, as_at_end: Iterable[str], as_at_moment: Iterable[str]) -> None:
-        """Make exceptions: restore some keys as the backup last saw them, and ignore all later changes of other keys or
-        certificates. Raises `Refused(access_key_unknown)`."""
+        """Restore `take_keys` in their latest state, and ignore later changes to the names in `ignore_later`.
+
+        Raises `Refused` (`access_key_unknown`).
+        """
         for name in as_at_end:
             if name not in self._newest:
-                why = f"the backup has no access key {name!r} at its end. Later keys: {', '.join(self.later) or 'none'}"
+                why = (
+                    f"access key {name!r} does not exist at the end of the backup. Later keys: "
+                    f"{', '.join(self.later) or 'none'}"
+                )
                 raise Refused(why, code="access_key_unknown")
             self._kept[name] = self._at_moment[name] = self._newest[name]
         for name in as_at_moment:
             if name not in self.changed:
-                why = f"{name!r} has no later change to ignore. These have one: {', '.join(self.changed) or 'none'}"
+                why = f"{name!r} has no later change to ignore. Choose from: {', '.join(self.changed) or 'none'}"
                 raise Refused(why, code="access_key_unknown")
             _set(self._kept, name, self._at_moment.get(name))
             _set(self.revoked, name, self._revoked_at_moment.get(name))
 
     @property
     def later(self) -> list[str]:
-        """The names of the keys that were made after the moment or got more rights, and are not restored so."""
+        """The keys whose later creation or added permissions are omitted from the restore."""
         return sorted(name for name, key in self._newest.items() if not _covers(self._kept.get(name), key))
 
     @property
     def changed(self) -> dict[str, str]:
-        """The names of keys and certificates that are not restored as they were at the moment, each with the reason."""
+        """The keys and certificates affected by a change after the restore point, with a description of each change."""
         found: dict[str, list[str]] = {}
         for name, key in self._at_moment.items():
             kept = self._kept.get(name)
@@ -121,8 +132,8 @@ class RestoredAccess:
         return {name: " and ".join(reasons) for name, reasons in sorted(found.items()) if reasons}
 
     def keys(self, log_time_ms: int) -> tuple[AccessKey, ...]:
-        """Return the keys for a store whose log time begins at `log_time_ms`, in order."""
-        if self._was_closed and not self._kept:  # without any key, the store would be open to everybody
+        """Return the restored keys, sorted by name, for a store whose log time starts at `log_time_ms`."""
+        if self._was_closed and not self._kept:  # a store without keys would be open to everyone
             return (AccessKey(ANYBODY, 0, (), (), False),)
 
         def ending(secret: AccessSecret) -> AccessSecret:
@@ -139,7 +150,7 @@ def _set(by_name: dict[str, T], name: str, value: T | None) -> None:
 
 
 def _narrowed(key: AccessKey, later: AccessKey) -> AccessKey:
-    """Return a key with only the rights that both have."""
+    """Return a key with only the permissions that both keys have."""
     if key.admin != later.admin:
         return later if key.admin else key
     append = _common(key.append, later.write + later.append) + _common(later.append, key.write + key.append)
@@ -149,18 +160,18 @@ def _narrowed(key: AccessKey, later: AccessKey) -> AccessKey:
         read=_common(key.read, later.read),
         write=_common(key.write, later.write),
         append=tuple(dict.fromkeys(append)),
-        retention_ms=min(retentions) and max(retentions),  # 0 allows no lease at all
+        retention_ms=min(retentions) and max(retentions),  # 0 forbids leases, so it is the strictest value
     )
 
 
 def _common(prefixes: tuple[bytes, ...], others: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Return the prefixes of the records that are below one of `prefixes` and below one of `others`."""
+    """Return prefixes that cover exactly the records covered by both arguments."""
     whole = tuple(prefix for prefix in prefixes if prefix.startswith(others))
     return whole + tuple(other for other in others if other.startswith(prefixes) and not other.startswith(whole))
 
 
 def _covers(kept: AccessKey | None, key: AccessKey) -> bool:
-    """Return whether `kept` is the same access key as `key`, with all its rights."""
+    """Return whether `restored` is the same access key as `key` and has all of its permissions."""
     if kept is None or kept.number != key.number:
         return False
     common = _narrowed(key, kept)

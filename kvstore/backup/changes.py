@@ -1,11 +1,11 @@
-"""The changes that `kvstore backup --follow` saves, and how a point-in-time restore replays them.
+"""The change log saved by `kvstore backup --follow`, and its replay during a point-in-time restore.
 
-The follower polls the cluster. If anything has changed, the poll becomes a `Step`: commits, the leases that were
-renewed, and the access keys if they differ. The first step after the beginning of a base has all leases and all access
-keys. So a restore takes only the records from the base.
+Each poll that finds changes is saved as a `Step`, containing commits, lease renewals and, if they changed, the access
+keys. The first step after a base backup starts contains all leases and access keys, so a restore reads only records
+from the base itself.
 
-Records are exact, because the cluster keeps their MVCC versions. Leases have no versions. A restore takes them from the
-first poll at or after its moment, so no lease expires too early. `access.py` has the rules for access keys.
+Records are restored exactly, because the cluster keeps their MVCC versions. Leases are not versioned, so they come from
+the first poll at or after the restore point, which ensures that none expires early. For access keys, see `access.py`.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from kvstore.backup.format import SavedLease
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, Commit, Renewal
 
-# The leader expires leases once a second. If records outlive their lease by much more, the lease was renewed.
+# The leader expires leases once a second, so records that outlive their lease by this much imply a renewal.
 _EXPIRY_LATE_MS = 5_000
 
 
 class TimedCommit(Struct, array_like=True, frozen=True, gc=False):
-    """A commit, and when it happened, in milliseconds since 1970. The two times differ if only so much is known."""
+    """A commit with bounds on its Unix time. The bounds are equal if the time is known exactly."""
 
     earliest_ms: int
     latest_ms: int
@@ -35,13 +35,13 @@ class TimedCommit(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Step(Struct, array_like=True, frozen=True):
-    """One poll.
+    """The changes found by one poll.
 
-    - `revision`: this step and those before it have all changes up to this revision. A part of the next may follow.
-    - `since_ms`, `until_ms`: earlier steps have all commits up to the first time. With this step, that holds up to the
-      second.
-    - `seen_ms`: when the cluster responded. `lag_ms`: how far its log time was behind then.
-    - `leapt_ms`: that of `NodeStatus`. Only steps with commits or access keys have it.
+    - `revision`: the last revision that is complete as of this step. The step may include part of the next.
+    - `since_ms`, `until_ms`: the time up to which all commits are saved, before and after this step.
+    - `seen_ms`: when the cluster responded.
+    - `lag_ms`: how far log time was behind the wall clock at that point.
+    - `leapt_ms`: see `NodeStatus`. Set only if the step contains commits or access keys.
     """
 
     revision: int
@@ -69,13 +69,16 @@ class AccessStep(Struct, array_like=True, frozen=True):
 
 
 def show_time(time_ms: int) -> str:
-    """Return a time in milliseconds since 1970 as `kvstore restore --at` takes it."""
+    """Format a Unix time in milliseconds in the form accepted by `kvstore restore --at`."""
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 class Replay:
-    """A base and the steps after it, up to one moment. The attributes describe that moment when `read` has ended."""
+    """Replays a base backup and subsequent steps up to a restore point.
+
+    The attributes describe the restore point once `read` is exhausted.
+    """
 
     def __init__(
         self,
@@ -88,10 +91,11 @@ class Replay:
         revision: int | None,
         at_ms: int | None,
     ) -> None:
-        """With `revision` alone, the moment is its commit. With `at_ms` alone, it is that time. With both, it is the
-        end of the steps, which has this revision and time. The base and the steps must cover the moment.
+        """Select the restore point by `revision` or `at_ms`. The base and steps must cover it.
 
-        `to_the_end(warn)` yields all steps of the backup from the base on, each with whether it is of the base's chain.
+        To restore the latest state, pass both the revision and the time at which the steps end.
+
+        `access_steps(warn)` yields `(step, is_same_chain)` for every step from the base to the end of the backup.
         """
         self.ancestors = ancestors
         self._base, self._steps, self._to_the_end = base, steps, to_the_end
@@ -101,14 +105,14 @@ class Replay:
         self.log_time_ms = 0
         self.leapt_ms: int | None = None
         self.warnings: list[str] = []
-        """Each warning names a part that may differ from the state at that moment."""
+        """Ways in which the restored state may differ from the actual state at the restore point."""
         self.as_at_end: Sequence[str] = ()
         self.as_at_moment: Sequence[str] = ()
-        """Set these two before `access` is called. They are the arguments of `RestoredAccess.choose`."""
+        """Arguments for `RestoredAccess.apply_overrides`. Set both before calling `access`."""
         self._seen_ms = 0
 
     def read(self) -> Generator[Commit | tuple[Renewal, ...], None, None]:
-        """Yield the records of the base, and then all changes and renewals, in order. Only whole transactions come.
+        """Yield the base's records, then all commits and renewals in order. Never stops within a transaction.
 
         Raises `Refused`: `backup_damaged`, `backup_time_unclear`.
         """
@@ -134,7 +138,7 @@ class Replay:
                 last, self._seen_ms = step, step.seen_ms
                 if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
                     break
-            assert last is not None, "a base is only used with the step that began it"
+            assert last is not None, "a base must be followed by at least one step"
         if at_ms is not None or not self.time_ms:
             self.time_ms = last.until_ms if at_ms is None else at_ms
             self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
@@ -142,7 +146,7 @@ class Replay:
             raise _gap(self.revision)
 
     def access(self, progress: Callable[[int], object] = lambda steps: None) -> RestoredAccess:
-        """Return the access keys and revocations for the moment. Call it after `read`. It reads the backup to its end.
+        """Return the access keys and revocations to restore, reading the backup to its end. Call after `read`.
 
         Raises `Refused`: `backup_damaged`, `access_key_unknown`.
         """
@@ -158,7 +162,10 @@ class Replay:
         return access
 
     def _is_early(self, step: AccessStep, is_first: bool, name: str | None) -> bool:
-        """Return whether a step's state of an access key was surely there at the moment. None means the whole state."""
+        """Return whether the step's version of a key is known to have existed at the restore point.
+
+        If `name` is None, check the whole snapshot.
+        """
         assert step.access is not None
         if self._wanted is not None and self._at_ms is not None:
             return True
@@ -173,7 +180,7 @@ class Replay:
         return self._wanted is None and self._at_ms is not None and step.until_ms >= self._at_ms
 
     def _takes(self, timed: TimedCommit) -> bool:
-        """Return whether the first part of a commit is not after the moment."""
+        """Return whether the next commit is at or before the restore point."""
         if timed.commit.revision != self.revision + 1:
             raise _gap(self.revision)
         if self._wanted is not None:
@@ -182,27 +189,27 @@ class Replay:
         if timed.earliest_ms <= self._at_ms < timed.latest_ms:
             raise Refused(
                 f"revision {timed.commit.revision} was committed between {show_time(timed.earliest_ms)} and "
-                f"{show_time(timed.latest_ms)}. More is not known, because an outage or a change of a clock was near. "
-                f"Use --revision {self.revision} for the state before it, or name another time",
+                f"{show_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. Use "
+                f"--revision {self.revision} for the state before it, or choose another time",
                 code="backup_time_unclear",
             )
         return timed.latest_ms <= self._at_ms
 
     def leases(self, renewals: Mapping[int, Renewal | None]) -> tuple[SavedLease, ...]:
-        """Return the leases with these last renewals, in order."""
+        """Return the leases to restore, sorted by id, given the last known renewal of each."""
         leases, unseen = [], 0
         for lease, renewal in sorted(renewals.items()):
             left_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
             if renewal is None or left_ms < -_EXPIRY_LATE_MS:
-                # It was granted or renewed after one poll, and had ended before the next.
+                # The lease was granted or renewed after one poll and ended before the next.
                 left_ms = max(0, self._seen_ms - self.time_ms)
                 unseen += 1
             ttl_ms = max(LEASE_TTL_MS_MIN, left_ms) if renewal is None else renewal.ttl_ms
             leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, left_ms)), renewal.owner if renewal else 0))
         if unseen:
             self.warnings.append(
-                f"{unseen} leases were gone before the follower of backups saw how long they last. Their records are "
-                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the start"
+                f"{unseen} leases ended before the backup could record their expiry times. Their records are "
+                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s of startup"
             )
         return tuple(leases)
 

@@ -1,24 +1,26 @@
-"""The directory that `kvstore backup --follow` keeps, and how it is written, read and checked.
+"""Writing, reading and checking the directory maintained by `kvstore backup --follow`.
 
-    MANIFEST            says what the directory has: a line with a SHA-256 and signatures of the rest, then JSON
-    000000000007.base   a backup, as `kvstore backup FILE` writes it. It began together with segment 7
-    000000000007.log    a segment: frames, each with a length (4 bytes), a SHA-256, and one compressed `Step`
+    MANIFEST            the directory's contents as JSON, preceded by a line with its SHA-256 and signatures
+    000000000007.base   a full backup in the format of `kvstore backup FILE`, started together with segment 7
+    000000000007.log    a segment of frames, each with a length (4 bytes), a SHA-256 and one compressed `Step`
     LOCK                held by the follower
-    previous-1a2b3c4d/  a directory like this one, which the follower found here and could not authenticate
+    previous-1a2b3c4d/  earlier contents of this directory that the follower could not authenticate
 
 Rules:
-- Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most leftovers
-  that the next start removes, and a file that is missing or cut is always noticed, also the last one.
-- The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
-- Others may be able to write to the directory, so its files are opened only with `regular`. The follower reaches them
-  through a descriptor of the directory, because a symbolic link could replace the directory itself.
-- Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
-  hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
-- With keys, the manifest is signed (`authentication.py`), which covers the bases and their order. Each step is also
-  signed with its position, because a point-in-time restore must not depend on later frames, which may be damaged.
-- The follower signs only what it has produced itself, or has read from a manifest with a valid signature.
-- A **chain** is a sequence of segments without a gap, with its bases. After a gap, the follower begins a new chain. It
-  does the same if the cluster has lost what the chain has. Two chains may then have other states for one revision.
+- The manifest is authoritative, and is replaced only after the data is synced. A crash can leave only unreferenced
+  data, which is removed on restart, and a missing or truncated file is always detected.
+- Each frame's hash covers the previous hash, so frames cannot be dropped, reordered or substituted.
+- The directory may be writable by others, so only regular files are opened. The follower opens them relative to a
+  directory descriptor, in case the directory itself is replaced by a symbolic link.
+- Steps are encrypted individually, so each can be restored as soon as it is written. The manifest is not encrypted and
+  hashes cover the ciphertext, so neither resuming nor checking requires the private key.
+- Given write keys, the manifest is signed (`authentication.py`), which authenticates the bases and their order. Each
+  step is also signed together with its position, so that a point-in-time restore does not depend on later frames, which
+  may be damaged.
+- The follower signs only data that it produced itself or read from a validly signed manifest.
+- A **chain** is an unbroken sequence of segments and their bases. The follower starts a new chain after a gap, or when
+  the cluster has lost changes that the chain contains. In the latter case, two chains may hold different states for the
+  same revision.
 """
 
 from __future__ import annotations
@@ -55,13 +57,13 @@ from kvstore.system.files.private import NotRegularFile, open_real_directory, re
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
-# Format 1, of 1.0.0, has no fingerprints. Its chains can be restored, but not continued.
-# Format 2, of 2.0.0, has no signatures.
+# Format 1 (1.0.0) has no fingerprints, so its chains can be restored but not extended.
+# Format 2 (2.0.0) has no signatures.
 FORMAT = 3
 MANIFEST = "MANIFEST"
-# A segment is closed at this size. So a tool that copies the directory has little to copy again.
+# Rotating segments at this size keeps incremental copies of the directory cheap.
 SEGMENT_BYTES = 64 * 1024 * 1024
-# More than the largest step: all leases (14 MB), all access keys (30 MB), and a page of changes.
+# Exceeds the largest possible step: all leases (14 MB), all access keys (30 MB) and a page of changes.
 _STEP_BYTES_MAX = 64 * 1024 * 1024
 _FRAME_BYTES = 4 + 32
 _OWN_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
@@ -69,8 +71,10 @@ _PREVIOUS = re.compile(r"previous-[0-9a-f]{8}")
 
 
 class Base(Struct):
-    """A base at `revision`. Restores from it may ask for `time_ms` or later. `link` is the hash before its segment.
-    `sha256` is that of the file, and `digest` that of its records."""
+    """A full backup at `revision`, usable for restores to `time_ms` or later.
+
+    `link` is the hash of the frame preceding its segment. `sha256` covers the file, and `digest` its records.
+    """
 
     segment: int
     link: bytes
@@ -81,16 +85,17 @@ class Base(Struct):
 
 
 class Chain(Struct):
-    """Bases, oldest first, and the end of the changes after them.
+    """A chain's bases, oldest first, and the position at which its change log ends.
 
     - `segment`, `size_bytes`, `link`: the last segment, its size, and the hash of its last frame.
-    - `revision`, `skip`: all changes up to this revision are saved, and `skip` changes of the next.
-    - `time_ms`: all commits up to this time are saved. `lag_ms`: how far log time was behind when nothing was left.
-    - `renewed_ms`, `access_digest`: the log time since which leases are still to be saved, and the saved access keys.
-    - `leaps`: from when to when the clock moved on and log time did not. That was an outage, or a wrong clock.
-    - `fingerprint`, `access_fingerprint`: those of the last poll. With `is_lost`, the cluster no longer had them.
-    - `first_segment`: where the chain began.
-    - `salt`: a random value that is signed with each step, so that no other chain accepts it. Empty without keys.
+    - `revision`, `skip`: the last fully saved revision, and the number of changes saved from the next.
+    - `time_ms`: the time up to which all commits are saved.
+    - `lag_ms`: how far log time trailed the wall clock when the follower last caught up.
+    - `renewed_ms`: the log time from which lease renewals remain to be saved.
+    - `access_digest`: the digest of the saved access keys.
+    - `leaps`: intervals in which the wall clock advanced but log time did not, due to an outage or a wrong clock.
+    - `fingerprint`, `access_fingerprint`: from the last poll. `is_lost` is set if the cluster has lost that history.
+    - `salt`: a random value signed with each step to bind it to this chain. Empty without write keys.
     """
 
     bases: list[Base]
@@ -112,8 +117,13 @@ class Chain(Struct):
 
 
 class Manifest(Struct):
-    """`ancestors` begin with the cluster itself. `recipients` are the public keys that the follower last had.
-    `problem` is the reason for an alarm that the cluster has not heard of yet. `label` is from `--labels`."""
+    """The contents of the MANIFEST file.
+
+    - `ancestors`: the cluster's id, followed by its ancestors' ids.
+    - `recipients`: the public keys that the follower last used.
+    - `problem`: a failure that has not been reported to the cluster yet.
+    - `label`: the last label received through `--labels`.
+    """
 
     format: int
     ancestors: tuple[str, ...]
@@ -136,37 +146,43 @@ def _segment_name(segment: int) -> str:
 
 
 def _names(chain: Chain) -> set[str]:
-    """Return the files that the bases of a chain need."""
+    """Return the names of a chain's base files and the segments that they need."""
     segments = range(chain.bases[0].segment, chain.segment + 1) if chain.bases else ()
     return {*map(_segment_name, segments), *(_base_name(base.segment) for base in chain.bases)}
 
 
 def _frame_hash(chain: Chain, name: str, previous: bytes, body: bytes) -> bytes:
-    """Return the hash of a frame. If its signature covers the segment's name, so does the hash: a check must find a
-    moved frame even without the key that signed it."""
+    """Return a frame's hash.
+
+    In a signed chain it covers the segment name, as the signature does, so that a check can detect a moved frame
+    without the signing key.
+    """
     return hashlib.sha256(previous + (name.encode() if chain.salt else b"") + body).digest()
 
 
 def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, bool]:
-    """Return the manifest of a directory, and whether `is_signed` accepts it.
+    """Return a directory's manifest, and whether it passes `is_signed`.
 
-    Raises `Refused` (`backup_damaged`, `backup_format_newer`), and OSError.
+    Raises `Refused` (`backup_damaged`, `backup_format_newer`) or `OSError`.
     """
-    advice = "Each .base file is still a whole backup: `kvstore restore` takes it by its name"
+    advice = "Each .base file is still a complete backup that you can pass to `kvstore restore`"
     try:
         with open(os.path.join(path, MANIFEST), "rb", opener=regular) as file:
             first_line, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
     except NotRegularFile:
         raise Refused(f"{path}/{MANIFEST} is a link or a special file. {advice}", code="backup_damaged") from None
     except FileNotFoundError:
-        why = f"{path} has no {MANIFEST}: it is lost, or this is not a directory of `kvstore backup --follow`. {advice}"
+        why = (
+            f"{path} has no {MANIFEST}: either the file was lost, or the directory was not created by `kvstore backup "
+            f"--follow`. {advice}"
+        )
         raise Refused(why, code="backup_damaged") from None
     sha256, _, signatures = first_line.partition(b" ")
     try:
         if hashlib.sha256(body).hexdigest().encode() != sha256:
-            raise msgspec.DecodeError("its checksum is wrong")
+            raise msgspec.DecodeError("checksum mismatch")
         if msgspec.json.decode(body, type=_AnyManifest).format > FORMAT:
-            raise Refused(f"a newer program has written {path}: use such a one", code="backup_format_newer")
+            raise Refused(f"{path} was written by a newer version: upgrade kvstore", code="backup_format_newer")
         return msgspec.json.decode(body, type=Manifest), is_signed(trusted, signatures, "manifest", body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Refused(f"{path}/{MANIFEST} is damaged: {error}. {advice}", code="backup_damaged") from None
@@ -176,23 +192,27 @@ def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, boo
 
 
 class DirectoryWriter:
-    """The follower's side of a directory. Use it from one thread at a time. Each method may raise OSError: close the
-    writer then, because its `manifest` may be ahead of the disk."""
+    """Writes a backup directory. Not thread-safe.
+
+    If a method raises `OSError`, close the writer, because `manifest` may no longer match the disk.
+    """
 
     def __init__(self, path: str, keys: Sequence[WriteKey]) -> None:
-        """Make the directory if it is missing, and lock it. Raises `StartupError`, and what `read_manifest` raises.
+        """Create the directory if necessary, and lock it. Raises `StartupError` and the errors of `read_manifest`.
 
-        Unless `is_trusted` is true afterwards, call `set_aside` before any other method.
+        If `is_trusted` is false afterwards, call `quarantine` before any other method.
         """
         self.path = path
-        self._is_closed = False  # the last segment
+        self._is_closed = False
         self.keys, self.recipients = keys, tuple(sorted({key.recipient for key in keys}))
         self._encrypt = encrypter(keys) if keys else bytes
         with ExitStack() as stack:
             try:
                 self.dir_fd = open_real_directory(path)
             except NotADirectoryError:
-                why = f"a part of {path} is a symbolic link or a file. If you trust it, use {os.path.realpath(path)}"
+                why = (
+                    f"a component of {path} is a symbolic link or a file. If you trust it, use {os.path.realpath(path)}"
+                )
                 raise StartupError(why, code="backup_damaged") from None
             stack.callback(os.close, self.dir_fd)
             self._opener = partial(regular, dir_fd=self.dir_fd)
@@ -200,17 +220,17 @@ class DirectoryWriter:
             found = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
             found = [name for name in found if not (name.endswith(".part") or _PREVIOUS.fullmatch(name))]
             if found and MANIFEST not in found:
-                why = f"{path} has other files ({found[0]}) and no {MANIFEST}: use an empty directory"
+                why = f"{path} contains other files ({found[0]}) and no {MANIFEST}: use an empty directory"
                 raise StartupError(why, code="data_dir_not_empty")
             if (release := SystemFiles().lock("LOCK", self.dir_fd)) is None:
-                why = f"another `kvstore backup --follow` uses {path}: stop it, or use another directory"
+                why = f"another `kvstore backup --follow` is using {path}: stop it, or use another directory"
                 raise StartupError(why, code="data_dir_in_use")
             stack.callback(release)
             self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
             if MANIFEST in os.listdir(self.dir_fd):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
-                why = f"the backups in {path} are encrypted: give --write-key, or use another directory"
+                why = f"the backups in {path} are encrypted: pass --write-key, or use another directory"
                 raise StartupError(why, code="key_unusable")
             if self.is_trusted:
                 self.remove_unused()
@@ -222,9 +242,9 @@ class DirectoryWriter:
             return hashlib.file_digest(file, "sha256").digest()
 
     def set_aside(self) -> str:
-        """Move all backups into a subdirectory, return its name, and start with an empty manifest.
+        """Move existing backups into a subdirectory, reset the manifest, and return the subdirectory's name.
 
-        The name follows from the manifest, which moves last, so the next start completes an interrupted move.
+        The name is derived from the manifest, which is moved last, so an interrupted move resumes on restart.
         """
         previous = f"previous-{self.sha256(MANIFEST).hex()[:8]}"
         with suppress(FileExistsError):
@@ -240,7 +260,7 @@ class DirectoryWriter:
         return previous
 
     def remove_previous(self, time_ms: int) -> None:
-        """Delete what was set aside before `time_ms`, provided that our own backups reach back that far."""
+        """Delete directories quarantined before `time_ms`, provided that the current backups go back that far."""
         if any(base.time_ms <= time_ms for chain in self.manifest.chains for base in chain.bases):
             for name in filter(_PREVIOUS.fullmatch, os.listdir(self.dir_fd)):
                 found = os.lstat(name, dir_fd=self.dir_fd)
@@ -252,7 +272,7 @@ class DirectoryWriter:
         return self.manifest.chains[-1]
 
     def begin_chain(self, after: Fingerprint, time_ms: int, lag_ms: int) -> None:
-        """Begin a chain with the changes after a revision. Call `begin_base` next."""
+        """Start a chain for the changes following `after`. Call `start_base` next."""
         chains = self.manifest.chains
         segment = chains[-1].segment if chains else 0
         self.manifest.format, salt = FORMAT, secrets.token_bytes(16) if self.keys else b""
@@ -262,12 +282,12 @@ class DirectoryWriter:
         ]
 
     def begin_base(self) -> tuple[int, str]:
-        """Let the next step begin a segment. Returns its number, and the name for a base that begins with it."""
+        """Close the current segment, and return the next segment's number and the file name for its base."""
         self._is_closed = True
         return self.chain.segment + 1, _base_name(self.chain.segment + 1)
 
     def append(self, step: Step) -> None:
-        """Write a step, and sync it. It counts after the next `commit`."""
+        """Write and sync a step. Readers see it only after the next `commit`."""
         chain = self.chain
         if self._is_closed or chain.size_bytes >= SEGMENT_BYTES:
             chain.segment, chain.size_bytes, self._is_closed = chain.segment + 1, 0, False
@@ -277,7 +297,7 @@ class DirectoryWriter:
         link = _frame_hash(chain, name := _segment_name(chain.segment), chain.link, body)
         with open(name, "r+b" if chain.size_bytes else "wb", opener=self._opener) as file:
             if file.seek(0, os.SEEK_END) != chain.size_bytes:
-                raise OSError(errno.EIO, "another program has changed the last segment", name)
+                raise OSError(errno.EIO, "the last segment was modified by another program", name)
             file.write(len(body).to_bytes(4, "big") + link + body)
             file.flush()
             disk.sync_data(file.fileno())
@@ -287,11 +307,11 @@ class DirectoryWriter:
         chain.link = link
 
     def commit(self) -> None:
-        """Replace the manifest on the disk."""
-        assert self.is_trusted, "a manifest that somebody else may have written must never be signed"
+        """Atomically replace the manifest on disk."""
+        assert self.is_trusted, "an untrusted manifest must never be signed"
         body = msgspec.json.encode(self.manifest) + b"\n"
         first_line = hashlib.sha256(body).hexdigest().encode() + b" " + sign(self.keys, "manifest", body)
-        if not os.path.samestat(os.stat(self.path), os.fstat(self.dir_fd)):  # nobody would find these backups
+        if not os.path.samestat(os.stat(self.path), os.fstat(self.dir_fd)):  # a restore would look in the wrong place
             raise OSError(errno.ESTALE, "the directory was moved or replaced", self.path)
         with new_file(MANIFEST, self.dir_fd) as file:
             file.write(first_line.rstrip() + b"\n" + body)
@@ -300,15 +320,15 @@ class DirectoryWriter:
         sync_directory_of(MANIFEST, self.dir_fd)
 
     def drop_before(self, time_ms: int) -> bool:
-        """Forget the bases and changes that no restore to `time_ms` or later needs. The newest base always stays.
+        """Drop bases and changes not needed to restore `time_ms` or later, always keeping the newest base.
 
-        Returns whether there were any. Call `commit` and `remove_unused` then.
+        Returns whether anything was dropped. If so, call `commit` and then `remove_unused`.
         """
         chains, is_dropped = self.manifest.chains, False
         while chains and chains[0].bases:
             oldest, bases = chains[0], chains[0].bases
             later = [base.time_ms for chain in chains[1:] for base in chain.bases]
-            is_ahead = oldest.time_ms > chains[-1].time_ms  # its clock was wrong, so it would not get old
+            is_ahead = oldest.time_ms > chains[-1].time_ms  # written with a wrong clock, so it would not age out
             if len(bases) > 1 and bases[1].time_ms <= time_ms:
                 del bases[0]
                 oldest.leaps = tuple(leap for leap in oldest.leaps if leap[1] > bases[0].time_ms)
@@ -320,7 +340,7 @@ class DirectoryWriter:
         return is_dropped
 
     def remove_unused(self) -> None:
-        """Remove our files that no base needs, and the rest of a step after the end. No base may be under way."""
+        """Delete unreferenced files and truncate uncommitted steps. Do not call while a base is being written."""
         used = {MANIFEST}.union(*map(_names, self.manifest.chains))
         for name in os.listdir(self.dir_fd):
             if name not in used and _OWN_FILE.fullmatch(name):
@@ -331,7 +351,7 @@ class DirectoryWriter:
                     file.truncate(chain.size_bytes)
 
     def lost_file(self) -> str:
-        """Return a file that the newest state needs, and that is missing or cut. Empty if there is none."""
+        """Return the name of a missing or truncated file that the latest state needs, or an empty string."""
         chain = self.chain
         needed = _names(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
         if needed and self._size_of_last(chain) < chain.size_bytes:
@@ -354,7 +374,7 @@ class KeyNeeded(Exception):
 
 @contextmanager
 def clear_text(file: BufferedReader, identity: Identity | None) -> Iterator[BinaryIO]:
-    """Open the clear text of a backup for a block. Raises `KeyNeeded`, and what `decrypting` raises."""
+    """Yield a backup's plaintext stream. Raises `PrivateKeyRequired` and the errors of `decrypting`."""
     if not is_encrypted(file):
         yield file
     elif identity is None:
@@ -365,7 +385,7 @@ def clear_text(file: BufferedReader, identity: Identity | None) -> Iterator[Bina
 
 
 def check_file(file: BufferedReader, identity: Identity | None, trusted: Sequence[WriteKey]) -> BackupResult:
-    """Read a backup to its end, and return what it has. Its `size_bytes` is 0. Raises as a restore does."""
+    """Validate a backup file and return its summary, with `size_bytes` set to 0. Raises as a restore would."""
     with clear_text(file, identity) as clear:
         header, end = (chunk for chunk in read_backup(clear, trusted) if isinstance(chunk, (Header, End)))
     assert isinstance(header, Header)
@@ -374,7 +394,7 @@ def check_file(file: BufferedReader, identity: Identity | None, trusted: Sequenc
 
 
 class Span(Struct, frozen=True):
-    """All revisions and times that one chain can restore, with both ends."""
+    """The inclusive range of revisions and times that one chain can restore."""
 
     first_revision: int
     last_revision: int
@@ -388,19 +408,19 @@ class Span(Struct, frozen=True):
 
 
 class DirectoryReader:
-    """A directory as it was when its manifest was read. A follower may go on meanwhile.
+    """Reads a backup directory as of the manifest loaded on construction. A follower may write concurrently.
 
-    All methods raise `Refused`, `KeyNeeded`, `StartupError` (`key_unusable`), and OSError.
+    Any method may raise `Refused`, `PrivateKeyRequired`, `StartupError` (`key_unusable`) or `OSError`.
     """
 
     def __init__(self, path: str, identity: Identity | None, trusted: Sequence[WriteKey]) -> None:
-        """If there are `trusted` keys, accept only what one of them has signed."""
+        """Load the manifest. If `trusted` is not empty, only data signed by one of its keys is accepted."""
         self._path, self._identity = path, identity
         self.manifest, is_accepted = read_manifest(path, trusted)
         if not is_accepted:
             raise unauthenticated(path)
-        # Without a private key, only `check` works. It compares all hashes with the manifest, so it needs no other
-        # signature, and still passes when older files were signed with a write key that has been replaced.
+        # Without a private key, only `check` works. It verifies all hashes against the manifest, so it can skip the
+        # other signatures, which may come from a write key that has since been replaced.
         self._trusted = trusted if identity else ()
         self.spans = [
             Span(chain.bases[0].revision, chain.revision, chain.bases[0].time_ms, chain.time_ms, len(chain.bases))
@@ -409,13 +429,13 @@ class DirectoryReader:
         ]
 
     def replay(self, *, revision: int | None = None, at_ms: int | None = None, chain: int = 0) -> Replay:
-        """Return the state at a revision or at a time. Without both, return the newest.
+        """Return a replay up to a revision or a time, or by default up to the latest state.
 
-        With `chain`, look only in the chain with this number, from 1.
+        `chain` restricts the search to one chain, numbered from 1.
         """
         chains = self.manifest.chains
         if chain > len(self.spans):
-            raise self._lacks(f"a chain {chain}")
+            raise self._lacks(f"chain {chain}")
         if chain:
             chains = chains[chain - 1 : chain]
         if revision is not None:
@@ -424,8 +444,8 @@ class DirectoryReader:
             last = fit[-1][0] if fit else None
             if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in fit if c is not last):
                 raise Refused(
-                    f"the cluster has had revision {revision} twice, because its disks were rolled back to an earlier "
-                    f"copy. Add --chain with a number, or use --at. {self._path} can restore {self._restorable()}",
+                    f"revision {revision} is ambiguous, because the cluster's disks were rolled back to an earlier "
+                    f"copy. Select a chain with --chain, or use --at. {self._path} can restore {self._restorable()}",
                     code="backup_revision_unclear",
                 )
         elif at_ms is not None:
@@ -440,7 +460,8 @@ class DirectoryReader:
         if not fit:
             raise self._lacks(what)
         found, base = fit[-1]
-        # A base at the wanted revision may be much later than its commit, and 1.0.0 saved no ages of access keys.
+        # Prefer an earlier base for 1.0.0 chains, which do not record when access keys changed: a base at the target
+        # revision may have been taken long after that revision was committed.
         if at_ms is None and found.fingerprint is None:
             base = ([one for one in found.bases if one.revision < (revision or 0)] or found.bases[:1])[-1]
         parts = self._records(base), self._steps(found, base), partial(self._to_the_end, found, base)
@@ -448,19 +469,20 @@ class DirectoryReader:
         numbered = enumerate(self.manifest.chains, 1)
         if lost := [str(number) for number, one in numbered if one.is_lost and one.segment < base.segment]:
             replay.warnings.append(
-                "this state is from after a rollback of the cluster's disks, which may have brought removed access "
-                f"keys back. The lost changes are in chain {' and '.join(lost)}: `kvstore backup --check` lists all"
+                "this state is from after a rollback of the cluster's disks, which may have reinstated removed "
+                f"access keys. The lost changes are in chain {' and '.join(lost)}; `kvstore backup --check` lists all "
+                "chains"
             )
         return replay
 
     def _to_the_end(self, own: Chain, first: Base, warn: Callable[[str], None]) -> Iterator[tuple[AccessStep, bool]]:
-        """Yield all steps from a base on, also those of later chains, each with whether it is of the chain `own`.
+        """Yield `(step, is_same_chain)` for every step from the base `first` onwards, including later chains.
 
-        If later steps cannot be read, warn, and go on at the next base. Its first step has all access keys again.
+        If later steps are unreadable, warn and resume at the next base, whose first step contains all access keys.
         """
         step = None
         for chain in self.manifest.chains:
-            # While the first base of a chain is written, its steps are saved already.
+            # A chain already contains steps while its first base is still being written.
             unfinished = Base(chain.first_segment, b"", chain.revision, chain.time_ms, b"")
             for base, following in pairwise([*(chain.bases or [unfinished]), None]):
                 if base is None or base.segment < first.segment:
@@ -474,16 +496,16 @@ class DirectoryReader:
                 except (Refused, StartupError, KeyNeeded) as error:
                     if step is None:
                         raise
-                    why = "They are encrypted: give --identity" if isinstance(error, KeyNeeded) else error.message
+                    why = "They are encrypted: pass --identity" if isinstance(error, KeyNeeded) else error.message
                     warn(
                         f"some changes after {show_time(step.until_ms)} cannot be read. If you have removed an access "
                         f"key or revoked a certificate since then, do it again. {why}"
                     )
 
     def _of_one_clock(self, fit: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
-        """Return those of `fit` that really saw this time. Raises `Refused` unless one chain did.
+        """Return the candidates whose chain actually observed `at_ms`. Raises `Refused` if none or several did.
 
-        If the times of two chains overlap, a clock was wrong. A leap in them is then no proof that nothing happened.
+        Chains overlap in time only if a clock was wrong, in which case a leap does not prove that the cluster was idle.
         """
 
         def is_leap(chain: Chain) -> bool:
@@ -494,16 +516,16 @@ class DirectoryReader:
         seen = [(chain, base) for chain, base in fit if not is_leap(chain)]
         if fit and not (seen and seen[0][0] is seen[-1][0]):
             raise Refused(
-                f"a clock of the cluster was wrong, so the state at {show_time(at_ms)} is not known. Use --revision, "
-                f"or name another time. {self._path} can restore {self._restorable()}",
+                f"the state at {show_time(at_ms)} is unknown, because a clock in the cluster was wrong. Use "
+                f"--revision, or choose another time. {self._path} can restore {self._restorable()}",
                 code="backup_time_unclear",
             )
         return seen
 
     def check(self, progress: Callable[[int], object] = lambda size_bytes: None) -> bool:
-        """Read all files, and raise unless each moment from the first base to the end can be restored.
+        """Read all files, and raise unless every point from the first base onwards can be restored.
 
-        Returns whether the content was read. Without the private key, only hashes are compared.
+        Returns whether all content was read. Without the private key, encrypted data is checked only by its hash.
         """
         is_read, done_bytes = True, 0
         for chain in self.manifest.chains:
@@ -527,10 +549,10 @@ class DirectoryReader:
                 step = self._step(name, body, Step)
                 revisions = sorted({timed.commit.revision for timed in step.commits})
                 if revision is not None and revisions != list(range(revision + 1, revision + 1 + len(revisions))):
-                    raise self._damaged(name, f"lacks changes after revision {revision}")
+                    raise self._damaged(name, f"is missing changes after revision {revision}")
                 revision = step.revision
             if revision not in (None, chain.revision):
-                raise self._damaged(_segment_name(chain.segment), f"lacks changes after revision {revision}")
+                raise self._damaged(_segment_name(chain.segment), f"is missing changes after revision {revision}")
         if not self.spans or not self.manifest.chains[-1].bases:
             raise self._lacks("a base for its newest changes")
         for (chain, before), (following, after) in pairwise(zip(self.manifest.chains, self.spans, strict=True)):
@@ -543,7 +565,7 @@ class DirectoryReader:
 
     def _lacks(self, what: str) -> Refused:
         return Refused(
-            f"{self._path} does not have {what}. It can restore {self._restorable()}", code="backup_incomplete"
+            f"{self._path} does not contain {what}. It can restore {self._restorable()}", code="backup_incomplete"
         )
 
     def _restorable(self) -> str:
@@ -553,7 +575,8 @@ class DirectoryReader:
 
     def _damaged(self, name: str, why: str) -> Refused:
         return Refused(
-            f"{os.path.join(self._path, name)} {why}. Get it from a copy, or restore a moment that does not need it",
+            f"{os.path.join(self._path, name)} {why}. Replace it from a copy, or choose a restore point that does not "
+            "need it",
             code="backup_damaged",
         )
 
@@ -571,7 +594,7 @@ class DirectoryReader:
         file.seek(0)
 
     def _check_digest(self, base: Base, digest: bytes) -> None:
-        if base.digest not in (b"", digest):  # 2.0.0 saved none
+        if base.digest not in (b"", digest):  # 2.0.0 did not save a digest
             raise self._damaged(_base_name(base.segment), "was replaced while it was being read")
 
     def _records(self, base: Base) -> Generator[Commit, None, None]:
@@ -593,17 +616,17 @@ class DirectoryReader:
         except Refused as error:
             if step is None or step.revision < base.revision:
                 raise
-            whole = f"{error.message}. The changes are whole up to --revision {step.revision}"
+            whole = f"{error.message}. The changes are intact up to --revision {step.revision}"
             raise Refused(whole, code=error.code) from None
 
     def _frames(self, chain: Chain, base: Base) -> Iterator[tuple[str, bytes]]:
-        """Yield the file and the body of each frame, from the beginning of a base to the end of its chain."""
+        """Yield the segment name and body of each frame from the start of a base to the end of its chain."""
         link, name = base.link, ""
         base_links = {one.segment: one.link for one in chain.bases}
         for segment in range(base.segment, chain.segment + 1):
             before, name = name, _segment_name(segment)
             if link != base_links.get(segment, link):  # a restore from that base would fail
-                raise self._damaged(before, f"is cut, or does not end as {MANIFEST} says")
+                raise self._damaged(before, f"is truncated, or its end does not match {MANIFEST}")
             with self._opened(name) as file:
                 end = chain.size_bytes if segment == chain.segment else os.fstat(file.fileno()).st_size
                 while (offset := file.tell()) < end or not offset:
@@ -611,14 +634,14 @@ class DirectoryReader:
                     body = file.read(min(int.from_bytes(frame[:4], "big"), _STEP_BYTES_MAX))
                     position, link = (chain.salt, name, link), _frame_hash(chain, name, link, body)
                     if link != frame[4:] or len(body) != int.from_bytes(frame[:4], "big"):
-                        other = f", or {before} is cut" if before and not offset else ""
-                        raise self._damaged(name, f"is cut or damaged at offset {offset}{other}")
+                        other = f", or {before} is truncated" if before and not offset else ""
+                        raise self._damaged(name, f"is truncated or damaged at offset {offset}{other}")
                     signatures, _, body = body.partition(b"\n") if chain.salt else (b"", b"", body)
                     if not is_signed(self._trusted, signatures, "step", *position, body):
-                        raise self._damaged(name, f"has a step at offset {offset} that your key has not signed there")
+                        raise self._damaged(name, f"has a step with an invalid signature at offset {offset}")
                     yield name, body
         if link != chain.link:
-            raise self._damaged(name, f"does not end as {MANIFEST} says")
+            raise self._damaged(name, f"does not end with the frame recorded in {MANIFEST}")
 
     def _step(self, name: str, body: bytes, kind: type[_Step]) -> _Step:
         if body.startswith(MAGIC):

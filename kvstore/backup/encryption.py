@@ -1,7 +1,7 @@
-"""Encrypted files, in the format of age (https://age-encryption.org). The package pyrage does the work.
+"""File encryption in the age format (https://age-encryption.org), using pyrage.
 
-A file is encrypted while it is written, and decrypted while it is read. So no plaintext reaches the disk. pyrage
-works with files, so it runs in a thread at the other end of a pipe.
+Data is encrypted and decrypted as a stream, so no plaintext reaches the disk. pyrage copies from one file object to
+another, so it runs in a thread at the other end of a pipe.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _BLOCK_BYTES = 64 * 1024
 
 
 class Identity:
-    """The private keys in a file, as `age-keygen` writes it. The file is read once, so it may be a pipe."""
+    """The private keys in a file written by `age-keygen`. The file is read only once, so it may be a pipe."""
 
     def __init__(self, path: str) -> None:
-        """Raises `StartupError` if the file has no key, and OSError."""
+        """Load the keys. Raises `StartupError` if the file contains none, or `OSError` if it is unreadable."""
         pyrage = _pyrage()
         check_private(path)
         with open(path, encoding="ascii", errors="replace") as opened:
@@ -36,12 +36,12 @@ class Identity:
         except pyrage.IdentityError:
             keys = []
         if not keys:
-            raise _unusable(f"{path} has no private key of age, which begins with AGE-SECRET-KEY-")
+            raise _unusable(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
         self.path, self.keys = path, keys
         self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]
 
     def decrypt(self, message: bytes) -> bytes:
-        """Return the clear text of what `encrypter` has made. Raises `StartupError` if no key is the right one."""
+        """Decrypt a message from `encrypter`. Raises `StartupError` if no key matches."""
         pyrage = _pyrage()
         try:
             clear: bytes = pyrage.decrypt(message, self.keys)
@@ -51,7 +51,7 @@ class Identity:
 
 
 def encrypter(recipients: Sequence[WriteKey]) -> Callable[[bytes], bytes]:
-    """Return a function that encrypts one message. `recipients` and the errors are those of `encrypting`."""
+    """Return a function that encrypts one message. See `encrypting` for the arguments and errors."""
     pyrage, keys = _pyrage(), _public_keys(recipients)
     return lambda message: pyrage.encrypt(message, keys)
 
@@ -61,19 +61,21 @@ def _public_keys(recipients: Sequence[WriteKey]) -> list[Any]:
     try:
         return [pyrage.x25519.Recipient.from_str(key.recipient) for key in recipients]
     except pyrage.RecipientError:
-        raise _unusable("a write key does not begin with a valid public key of age: copy it again") from None
+        raise _unusable("a write key does not start with a valid age public key: copy it again") from None
 
 
 def is_encrypted(file: BufferedReader) -> bool:
-    """Return whether a file is encrypted. It must be at its beginning, and stays there."""
-    begun = file.peek(len(MAGIC))[: len(MAGIC)]  # a pipe may have fewer bytes so far
+    """Return whether a file is encrypted, without consuming any of it. It must be positioned at the start."""
+    begun = file.peek(len(MAGIC))[: len(MAGIC)]  # a pipe may return fewer bytes
     return bool(begun) and MAGIC.startswith(begun)
 
 
 @contextmanager
 def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[BinaryIO]:
-    """Open a stream for a block. All that is written to it gets into `file`, encrypted. The owner of any of the
-    `recipients` can read it. Raises `StartupError` if one has no valid public key of age."""
+    """Yield a stream that encrypts to `file` for all `recipients`.
+
+    Raises `StartupError` if a recipient is not a valid age public key.
+    """
     pyrage, keys = _pyrage(), _public_keys(recipients)
     with _piped("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream
@@ -81,8 +83,7 @@ def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[Binar
 
 @contextmanager
 def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
-    """Open a stream for a block, with the clear text of `file`. Raises `StartupError` if the key is not the right one,
-    and OSError."""
+    """Yield a stream of the plaintext of `file`. Raises `StartupError` if no key matches, or `OSError`."""
     pyrage, keys = _pyrage(), identity.keys
 
     def decrypt(target: BinaryIO) -> None:
@@ -105,8 +106,10 @@ def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
 
 @contextmanager
 def _piped(mode: Literal["rb", "wb"], work: Callable[[BinaryIO], None]) -> Iterator[BinaryIO]:
-    """Open one end of a pipe for a block. `work` has the other end, in a thread. If `work` fails, its error is raised,
-    and not the one that follows from it in the block."""
+    """Yield one end of a pipe, and run `worker` on the other end in a thread.
+
+    If the worker fails, its exception replaces the secondary one raised in the `with` block.
+    """
     reading, writing = os.pipe()
     near, far = (writing, reading) if mode == "wb" else (reading, writing)
 

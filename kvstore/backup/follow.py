@@ -1,14 +1,14 @@
-"""Continuous backup (`kvstore backup --follow`): saves a cluster's changes beside base backups (`directory.py`).
+"""Continuous backup (`kvstore backup --follow`), which saves a cluster's changes alongside base backups.
 
-A base is read while the polls go on. So a large base does not delay the changes.
+Polling continues while a base is taken, so a large base does not delay the saving of changes.
 
-A revision does not prove one history: if the disks of a cluster are rolled back to an earlier copy, it uses the lost
-revisions again. To detect this, each poll has the cluster check the fingerprint of the previous poll. The fingerprint
-of each base is checked too.
+A revision alone does not identify a history, because a cluster whose disks are rolled back reuses the lost revisions.
+To detect this, each poll asks the cluster to verify the previous poll's fingerprint. Each base's fingerprint is
+verified too.
 
-The time of a commit is its log time, plus how far log time is behind the clock. That lag grows when the whole cluster
-is down, and then shrinks slowly. If it has changed since the follower last had everything, the commits in between get
-two times: the earliest and the latest that is possible.
+A commit's time is its log time plus the lag of log time behind the wall clock. The lag grows while the whole cluster is
+down, and then shrinks slowly. If it has changed since the follower last caught up, the commits in between are given an
+earliest and a latest possible time.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ from kvstore.system.env import Log, SystemClock
 
 T = TypeVar("T")
 
-# At most 2 s may be lost. Most of that is left for a slow disk and a busy machine.
+# The recovery point objective is 2 s, most of which is headroom for a slow disk or a busy machine.
 POLL_S = 0.2
-# How often the manifest of an idle cluster gets a new time.
+# How often to update the manifest's time while the cluster is idle.
 _IDLE_MS = 1_000
-# How often old files are dropped, and the cluster hears that the backup is fresh. Its alarm comes after two minutes.
+# How often to prune old files and report to the cluster, which raises an alarm after two minutes without a report.
 _NOTE_S = 10.0
-# A note must not delay the next poll by much, also if the cluster cannot take it.
+# Short, so that an unresponsive cluster does not hold up the next poll.
 _NOTE_TIMEOUT_S = 0.5
-# A base that failed has kept a node busy. Do not repeat it at once.
+# Back off after a failed base, because each attempt puts load on a node.
 _BASE_RETRY_S = 5.0
-# A rolling restart may interrupt a few bases. If more fail in a row, the alarm comes: without a new base,
-# nothing old is dropped.
+# A rolling restart may interrupt a few bases. More consecutive failures raise the alarm, because nothing can be pruned
+# without a new base.
 _BASE_FAILURES_MAX = 5
-# Log time loses a few milliseconds at each change of leader. A lag that differs by less than this is the same.
+# Log time loses a few milliseconds at each leader change, so small changes in lag are ignored.
 _SAME_LAG_MS = 1_000
-# Clocks of nodes differ by less. If the time goes back by more, the times in the chain were wrong.
+# A larger backward jump cannot be skew between nodes, and means that the chain's times were wrong.
 _CLOCK_BACK_MS = 60_000
-# Asks only for the revision, the time, and when each access key was changed.
+# Requests only the revision, the time, and when each access key last changed.
 _NOTHING = ReadChanges(renewed_ms=INT64_MAX)
 _ROLLED_BACK = (
-    "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still has them, "
-    "up to revision {}. Access keys that you removed lately may be valid again"
+    "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still contains "
+    "them, up to revision {}. Recently removed access keys may be valid again"
 )
 
 
@@ -67,7 +67,7 @@ class _Making(NamedTuple):
 
 
 class Followed(Source, Listener, Protocol):
-    """The calls of the client that a follower uses."""
+    """The client methods that a follower needs."""
 
     async def changes(self, request: ReadChanges) -> tuple[str, ChangesPage]: ...
     async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None: ...
@@ -83,16 +83,16 @@ class Follower:
         self._making: _Making | None = None
         self._is_checked = False
         self._needs_chain = not writer.manifest.chains or not writer.chain.bases or writer.chain.is_lost
-        self._needs_chain = self._needs_chain or writer.chain.fingerprint is None  # one of 1.0.0 cannot be proved
-        self._renewals: tuple[Renewal, ...] = ()  # of the last poll
+        self._needs_chain = self._needs_chain or writer.chain.fingerprint is None  # 1.0.0 chains cannot be verified
+        self._renewals: tuple[Renewal, ...] = ()
         self._committed_ms = self._base_failures = 0
         self._note_at = self._base_at = self._tidy_at = 0.0
 
     async def run(self) -> None:
-        """Follow until the task is cancelled. While the cluster cannot be reached, wait for it.
+        """Poll until cancelled, retrying while the cluster is unavailable.
 
-        Raises OSError if the disk fails, `StartupError` if the directory belongs to another cluster, and `Refused` if
-        the cluster refuses the access key.
+        Raises `OSError` if the disk fails, `StartupError` if the directory belongs to another cluster, and `Refused` if
+        the cluster rejects the access key.
         """
         is_unavailable = False
         try:
@@ -110,26 +110,28 @@ class Follower:
                 if has_all:
                     await asyncio.sleep(POLL_S)
         except OSError as error:
-            self._writer.manifest.problem = f"the directory of backups cannot be written: {error.strerror}"
+            self._writer.manifest.problem = f"cannot write to the backup directory: {error.strerror}"
             await self._note(is_fresh=False)
             raise
         finally:
             await self.stop_base()
 
     async def poll(self) -> bool:
-        """Save one page of changes, and do what is due. Returns whether nothing was left. Raises as `run` does, and
-        `Unavailable`."""
+        """Save one page of changes, run any maintenance that is due, and return whether the backup has caught up.
+
+        Raises `Unavailable` in addition to the errors of `run`.
+        """
         writer, now = self._writer, asyncio.get_running_loop().time
         if not writer.is_trusted:
             await self._set_aside()
         if not self._is_checked:
             await self._check_cluster()
-            await self._drop_old()  # first, because the disk may be full
-            if not writer.manifest.chains:  # the next start would refuse other files without a manifest
+            await self._drop_old()  # before writing, because the disk may be full
+            if not writer.manifest.chains:  # a directory with files but no manifest is rejected on restart
                 await _in_thread(writer.commit)
         is_due = now() >= self._tidy_at
         if is_due and not self._needs_chain and (lost := await _in_thread(writer.lost_file)):
-            self._break(f"{lost} is missing or cut")
+            self._break(f"{lost} is missing or truncated")
         if self._needs_chain:
             await self.stop_base()
             page, asked_ms = await self._page(_NOTHING)
@@ -156,7 +158,7 @@ class Follower:
         if is_whole and now() >= self._tidy_at:
             self._tidy_at = now() + _NOTE_S
             await self._drop_old()
-        # Under load, the first poll after a pause seldom has all. So a note waits for one that has.
+        # Under load, the first poll after a sleep rarely catches up, so defer the report until one does.
         is_fresh = is_whole and has_all
         if now() >= self._note_at and (is_fresh or writer.manifest.problem):
             self._note_at = now() + _NOTE_S
@@ -173,24 +175,24 @@ class Follower:
         self._is_checked = True
 
     async def _set_aside(self) -> None:
-        """Start afresh in a directory that our keys have not signed, unless it belongs to another cluster."""
+        """Quarantine backups that are not signed with our keys, unless they belong to another cluster."""
         await self._page(_NOTHING)
         previous = await _in_thread(self._writer.set_aside)
         why = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
-        self._log.error("a new base begins", why=why)
+        self._log.error("starting a new base", why=why)
         self._writer.manifest.problem, self._needs_chain = why, True
 
     def _check_id(self, cluster_id: str) -> None:
         for own in self._writer.manifest.ancestors[:1]:
             if cluster_id != own:
                 raise StartupError(
-                    f"{self._writer.path} has the backups of cluster {own}, and this is cluster {cluster_id}. "
-                    "A restored cluster also is another one. Check the endpoints, or follow into a new directory",
+                    f"{self._writer.path} contains backups of cluster {own}, but this is cluster {cluster_id}. Note "
+                    "that a restored cluster gets a new id. Check the endpoints, or use a new directory",
                     code="wrong_cluster",
                 )
 
     async def _page(self, request: ReadChanges) -> tuple[ChangesPage, int]:
-        """Return a page, and a time by the node's clock at which the request was not sent yet."""
+        """Return a page, and a lower bound on when the request was sent according to the node's clock."""
         now = asyncio.get_running_loop().time
         sent = now()
         cluster_id, page = await self._client.changes(replace(request, follower=self._number))
@@ -198,7 +200,7 @@ class Follower:
         return page, page.clock_ms - int((now() - sent) * 1000) - 1
 
     async def _note(self, *, is_fresh: bool) -> None:
-        """Tell the cluster how the backup is. If that fails, its alarm comes by itself."""
+        """Report the backup's status. Errors are only logged, because the cluster raises an alarm if reports stop."""
         manifest = self._writer.manifest
         try:
             if manifest.problem:
@@ -207,10 +209,12 @@ class Follower:
             if is_fresh:
                 await self._client.note_backup(self._writer.chain.revision, following=True, timeout=_NOTE_TIMEOUT_S)
         except KvError as error:
-            self._log.warning("the cluster was not told of the backup", error=str(error))
+            self._log.warning("failed to report the backup status to the cluster", error=str(error))
 
     def _break(self, why: str) -> None:
-        self._log.error("the backup has a gap; a new base begins", why=why, after=show_time(self._writer.chain.time_ms))
+        self._log.error(
+            "the backup has a gap; starting a new base", why=why, after=show_time(self._writer.chain.time_ms)
+        )
         self._writer.manifest.problem, self._needs_chain, self._note_at = f"the backup has a gap: {why}", True, 0.0
 
     # --- changes ------------------------------------------------------------------------------------------------------
@@ -222,17 +226,17 @@ class Follower:
         )
         page, asked_ms = await self._page(request)
         renewals, renewed_ms = list(page.renewals), page.log_time_ms
-        while page.more_renewals:  # this ends, because a page has more leases than a cluster renews meanwhile
+        while page.more_renewals:  # terminates, because pages are read faster than leases can be renewed
             last = renewals[-1]
             page, asked_ms = await self._page(replace(request, renewed_ms=last.log_time_ms, after_lease=last.lease))
             renewals += page.renewals
         if page.clock_ms < chain.time_ms - _CLOCK_BACK_MS:
-            self._break("the clock of the cluster went back")
+            self._break("the cluster's clock went backwards")
             return False
         access, fingerprint, access_fingerprint = None, (page.revision, page.checksum), page.access_fingerprint
         if page.access_digest != chain.access_digest:
             keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
-            # The times are read after the keys. So a key that changes in between seems newer than it is, never older.
+            # Read the change times after the keys, so that a concurrently changed key looks too new, never too old.
             later, _ = await self._page(replace(_NOTHING, fingerprint=fingerprint))
             access, access_fingerprint = SavedAccess(keys, revoked, later.access_changes), later.access_fingerprint
         leapt_ms = (await self._client.status()).leapt_ms if page.commits or access else None
@@ -245,7 +249,7 @@ class Follower:
         step = Step(
             revision, chain.time_ms, until_ms, page.clock_ms, page.lag_ms, commits, tuple(renewals), access, leapt_ms
         )
-        # The leases of the last millisecond come with each poll, until another entry is written.
+        # Every poll repeats the last millisecond's renewals until another log entry is written.
         has_news = bool(commits or access or not set(renewals) <= set(self._renewals))
         has_news = has_news or abs(page.lag_ms - chain.lag_ms) > _SAME_LAG_MS
         self._renewals = step.renewals
@@ -275,10 +279,10 @@ class Follower:
             lags = [page.lag_ms] * 2
         timed = []
         for commit in page.commits:
-            # A commit that was stamped before the last poll, and that the poll lacked, was committed after it.
+            # A commit missing from the last poll happened after it, even if its log time is earlier.
             earliest, latest = (max(chain.time_ms + 1, min(commit.log_time_ms + lag, page.clock_ms)) for lag in lags)
             if chain.skip and commit.revision == chain.revision + 1:
-                earliest = chain.time_ms + 1  # as its first part
+                earliest = chain.time_ms + 1  # match the part that is already saved
             timed.append(TimedCommit(earliest, latest, commit))
         return tuple(timed)
 
@@ -297,10 +301,10 @@ class Follower:
     def _begin_base(self) -> None:
         writer, chain = self._writer, self._writer.chain
         segment, name = writer.begin_base()
-        chain.renewed_ms, chain.access_digest = 0, b""  # so the next step has all leases and all access keys
+        chain.renewed_ms, chain.access_digest = 0, b""  # include all leases and access keys in the next step
 
         async def write() -> tuple[BackupResult, bytes]:
-            sha = hashlib.sha256()  # a hash that will be signed must not come from the disk, where others may write
+            sha = hashlib.sha256()  # hash while writing, because the file could be tampered with on disk
             made = await back_up_to(
                 self._client, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None, keys=writer.keys,
                 on_encrypted=sha.update,
@@ -311,17 +315,19 @@ class Follower:
         self._making = _Making(asyncio.create_task(write()), segment, chain.link)
 
     async def _end_base(self, making: _Making) -> None:
-        """Add a base to the chain, as soon as the chain has reached its revision. Raises `Refused`
-        (`history_diverged`) if the two are not of one history."""
+        """Add a finished base to the chain, provided that the chain has reached its revision.
+
+        Raises `Refused` (`history_diverged`) if they belong to different histories.
+        """
         writer, chain = self._writer, self._writer.chain
         try:
             made, sha256 = making.task.result()
         except (Refused, Unavailable) as error:
-            self._log.warning("a base failed, and begins again", error=str(error))
+            self._log.warning("base backup failed; retrying", error=str(error))
             self._making, self._base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
             self._base_failures += 1
             if self._base_failures > _BASE_FAILURES_MAX:
-                writer.manifest.problem = f"{self._base_failures} bases in a row have failed: {error}"
+                writer.manifest.problem = f"{self._base_failures} consecutive base backups failed: {error}"
             return
         if chain.revision < made.revision or self._needs_chain:
             return
@@ -332,10 +338,10 @@ class Follower:
         self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
         await self._commit()
         await _in_thread(writer.remove_unused)
-        self._log.info("a base is complete", revision=made.revision, time=show_time(chain.time_ms))
+        self._log.info("base backup complete", revision=made.revision, time=show_time(chain.time_ms))
 
     async def stop_base(self) -> None:
-        """Give up the base that is being written, if there is one."""
+        """Cancel the base backup in progress, if any."""
         if self._making is not None:
             task, self._making = self._making.task, None
             task.cancel()
@@ -345,7 +351,7 @@ class Follower:
         writer = self._writer
         if self._making is not None or not writer.manifest.chains:
             return
-        # With the earlier of two clocks, one that jumps ahead drops nothing.
+        # Use the earlier of two clocks, so that one clock jumping ahead cannot expire backups.
         oldest_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms
         if writer.drop_before(oldest_ms):
             await self._commit()
@@ -354,7 +360,7 @@ class Follower:
 
 
 async def _in_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a thread, to its end also if the caller is cancelled. Otherwise it could write without the lock."""
+    """Run `func` in a thread and wait for it even if cancelled, so that it cannot write after the lock is released."""
     working = asyncio.ensure_future(asyncio.to_thread(work))
     try:
         return await asyncio.shield(working)

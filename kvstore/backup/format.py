@@ -1,18 +1,15 @@
-"""The file format of a backup. `kvstore backup` writes such a file, and `kvstore restore` reads it.
+"""The backup file format, written by `kvstore backup` and read by `kvstore restore`.
 
     magic                   b"kvstore backup 6\\n"
-    chunk*                  length and CRC32C (4 bytes each, big-endian), then msgpack, compressed with zlib
+    chunk*                  length and CRC32C (4 bytes each, big-endian), then zlib-compressed msgpack
 
-Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
-revoked certificates, then `Records` in the order of keys, then `Leases`, and last an `End`. The end has the counts, the
-digest of the records, and a SHA-256 of all bytes before it. So a file that was cut, or in which a single byte changed,
-is refused as damaged. Use nothing of a file before its end was read. In an encrypted backup, the end also has the
-signatures of that SHA-256 (`authentication.py`).
+Chunks appear in this order: `Header`, `Access` and `Revoked` (if any), `Records` in key order, `Leases`, and `End`.
+`End` holds the counts, the record digest that `kvstore verify` also computes (`protocol/digests.py`), and a SHA-256 of
+all preceding bytes, which detects any truncation or corruption. In an encrypted backup, it also holds signatures of
+that SHA-256 (`authentication.py`). Do not trust any part of a file until its `End` has been read.
 
-Every later format must begin in the same way: with such a line, and with a `Header` that names the same format. If the
-two agree, the file is of another format. If they do not, it is damaged.
-
-The digest is the same that `kvstore verify` computes (`protocol/digests.py`).
+Future formats must also start with a magic line and a `Header` that state the same format number. This lets a reader
+distinguish an unsupported format (the numbers agree) from damage (they differ).
 """
 
 from __future__ import annotations
@@ -36,27 +33,29 @@ from kvstore.protocol.model import AccessKey, Record
 T = TypeVar("T")
 
 FORMAT = 6
-# Release 1.0.0 also wrote this format, whose header has no `leapt_ms`.
+# Written by 1.0.0, without `Header.leapt_ms`.
 _OLDEST = 5
 _MAGIC_STEM = b"kvstore backup "
-_MAGIC_BYTES_MAX = 32  # enough for the number of any later format
+_MAGIC_BYTES_MAX = 32  # leaves room for any future format number
 _FRAME = struct.Struct(">II")
-# A chunk of records is closed when it has reached this size.
+# Buffered records are flushed as a chunk at this size.
 CHUNK_BYTES = 1024 * 1024
-# The largest chunk, compressed or not: a page of records whose last one is as large as a record can be.
+# Applies before and after compression. Fits a full chunk that ends with a record of the maximum size.
 CHUNK_BYTES_MAX = 4 * 1024 * 1024
 _LEASES_PER_CHUNK = 50_000
-_ACCESS_KEYS_PER_CHUNK = 100  # of at most 20 KiB each
-# The largest size of a record in a chunk, without its key and value.
+_ACCESS_KEYS_PER_CHUNK = 100  # each key is at most 20 KiB
+# An upper bound on a record's encoded size, excluding its key and value.
 _RECORD_OVERHEAD_BYTES = 48
-# The lowest level: higher ones take more time and save little. ISA-L needs a fifth of zlib's time, and any zlib can
-# read its output. With zlib, a backup would spend most of its time on compression.
+# Higher levels are slower and save little. ISA-L produces zlib-compatible output five times faster than zlib, with
+# which compression would dominate the backup time.
 _COMPRESSION = 1
 
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
-    """Where and when the backup was made. `made_ms` is in milliseconds since 1970, by the clock of the client.
-    `ancestors` are those of the cluster, and `leapt_ms` is that of `NodeStatus`."""
+    """Where and when the backup was taken.
+
+    `made_ms` is a Unix time from the client's clock. See `NodeStatus` for `ancestors` and `leapt_ms`.
+    """
 
     format: int
     cluster_id: str
@@ -68,7 +67,7 @@ class Header(Struct, array_like=True, frozen=True, tag=0):
 
 
 class _AnyHeader(Struct, array_like=True, frozen=True, tag=0):
-    """The beginning of the header, which is the same in every format."""
+    """The part of the header that is common to all formats."""
 
     format: int
 
@@ -77,7 +76,7 @@ class SavedLease(Struct, array_like=True, frozen=True, gc=False):
     id: int
     ttl_ms: int
     remaining_ms: int
-    owner: int = 0  # the number of its access key. Backups of 1.0.0 do not have it
+    owner: int = 0  # access key number; absent from 1.0.0 backups
 
 
 class Leases(Struct, array_like=True, frozen=True, tag=1):
@@ -110,7 +109,7 @@ _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Chunk)
 
 
 class BackupWriter:
-    """Writes one backup into an open file. Call `header`, `record` for each record, `leases`, and `end`."""
+    """Writes a backup to an open file. Call `write_header`, `write_record`, `write_leases` and `finish`, in order."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -133,7 +132,7 @@ class BackupWriter:
             self._chunk(Revoked(revoked))
 
     def leases(self, leases: tuple[SavedLease, ...]) -> None:
-        """Write all leases. Call it once, after the last record."""
+        """Write all leases. Call exactly once, after the last record."""
         if self._records:
             self._end_chunk()
         self._leases += len(leases)
@@ -149,7 +148,7 @@ class BackupWriter:
             self._end_chunk()
 
     def end(self, keys: Sequence[WriteKey] = ()) -> End:
-        """Write the end and return it. The caller still has to sync the file."""
+        """Write and return the `End` chunk. The caller must sync the file."""
         sha256 = self._sha.digest()
         end = End(self._leases, self._count, self._hash.digest(), sha256, sign(keys, "file", sha256))
         self._chunk(end)
@@ -171,16 +170,16 @@ class BackupWriter:
 
 
 def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Chunk]:
-    """Yield every chunk of a file, in order, after checking it. The `End` comes last, and only if the file is whole.
+    """Validate and yield each chunk in order. The final `End` is yielded only if the whole file is intact.
 
-    Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`, and `backup_unauthenticated` if
-    there are `trusted` keys and none of them has signed the file.
+    Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`, or `backup_unauthenticated` if
+    there are `trusted` keys and none of them signed the file.
     """
     sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
     format = _format_of(magic)
     if not format:
-        raise Refused("this file is not a backup of kvstore, or its beginning is damaged", code="backup_damaged")
+        raise Refused("this file is not a kvstore backup, or its first line is damaged", code="backup_damaged")
     if not _OLDEST <= format <= FORMAT:
         raise _unknown_or_damaged(file, format, len(magic))
     sha.update(magic)
@@ -193,10 +192,10 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
         frame, body = _framed(file, offset)
         chunk: Chunk = _decoded(_decoder, body, offset)
         if not isinstance(chunk, expected):
-            raise _damaged(offset, f"a chunk of {type(chunk).__name__} is in the wrong place")
+            raise _damaged(offset, f"unexpected {type(chunk).__name__} chunk")
         if isinstance(chunk, Header):
             if chunk.format != format:
-                raise _damaged(offset, f"its first line says format {format}, and its header {chunk.format}")
+                raise _damaged(offset, f"its first line says format {format}, but its header says {chunk.format}")
             expected = (Access, Revoked, Records, Leases, End)
         elif isinstance(chunk, (Access, Revoked)):
             pass
@@ -211,9 +210,9 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
                 hashed.add(record)
             records += len(chunk.records)
         elif (chunk.leases, chunk.records, chunk.digest) != (leases, records, hashed.digest()):
-            raise _damaged(offset, "its records or leases are not those that its end describes")
+            raise _damaged(offset, "its records or leases do not match the final chunk")
         elif chunk.sha256 != sha.digest() or file.read(1):
-            raise _damaged(offset, "its checksum is wrong, or something follows after its end")
+            raise _damaged(offset, "checksum mismatch or trailing data")
         elif not is_signed(trusted, chunk.signatures, "file", chunk.sha256):
             raise unauthenticated("the backup file")
         yield chunk
@@ -225,18 +224,18 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
 
 
 def _format_of(magic: bytes) -> int:
-    """Return the format that the first line names, or 0 if this is not such a line."""
+    """Return the format number in a magic line, or 0 if the line is invalid."""
     number = magic.removeprefix(_MAGIC_STEM).removesuffix(b"\n")
     return int(number) if number.isdigit() and magic == _MAGIC_STEM + b"%d\n" % int(number) else 0
 
 
 def _framed(file: BinaryIO, offset: int) -> tuple[bytes, bytes]:
-    """Return the next chunk: its length and checksum, and its compressed body. Raises `Refused(backup_damaged)`."""
+    """Return the next chunk's frame header and compressed body. Raises `Refused` (`backup_damaged`)."""
     frame = file.read(_FRAME.size)
     length, checksum = _FRAME.unpack(frame) if len(frame) == _FRAME.size else (CHUNK_BYTES_MAX + 1, 0)
     body = file.read(length) if length <= CHUNK_BYTES_MAX else b""
     if len(body) != length or google_crc32c.value(frame[:4] + body) != checksum:
-        raise _damaged(offset, "a chunk is cut off or its checksum is wrong")
+        raise _damaged(offset, "truncated chunk or checksum mismatch")
     return frame, body
 
 
@@ -245,25 +244,25 @@ def _decoded(decoder: msgspec.msgpack.Decoder[T], body: bytes, offset: int) -> T
         inflated = zlib.decompressobj()
         data = inflated.decompress(body, CHUNK_BYTES_MAX)
         if inflated.unconsumed_tail or not inflated.eof or inflated.unused_data:
-            raise _damaged(offset, "a chunk is too large or not complete")
+            raise _damaged(offset, "oversized or incomplete chunk")
         return decoder.decode(data)
     except (zlib.error, msgspec.DecodeError) as error:
         raise _damaged(offset, str(error)) from error
 
 
 def _unknown_or_damaged(file: BinaryIO, format: int, offset: int) -> Refused:
-    """Return the error for a file whose first line names an unknown format. If its header differs, it is damaged."""
+    """Return the error for an unsupported format number, treating the file as damaged if its header disagrees."""
     _, body = _framed(file, offset)
     named = _decoded(_header_decoder, body, offset).format
     if named != format:
-        return _damaged(offset, f"its first line says format {format}, and its header {named}")
-    way = "newer" if format > FORMAT else "older"
+        return _damaged(offset, f"its first line says format {format}, but its header says {named}")
+    way = "a newer" if format > FORMAT else "an older"
     return Refused(
-        f"the backup is of format {format}, and this program knows formats {_OLDEST} to {FORMAT}: restore it with "
-        f"a program that is {way}",
+        f"the backup uses format {format}, but only formats {_OLDEST} to {FORMAT} are supported: restore it with "
+        f"{way} version of kvstore",
         code="backup_format_newer" if format > FORMAT else "backup_format_older",
     )
 
 
 def _damaged(offset: int, why: str) -> Refused:
-    return Refused(f"the backup is damaged at offset {offset}: {why}; use another", code="backup_damaged")
+    return Refused(f"the backup is damaged at offset {offset}: {why}; use another backup", code="backup_damaged")

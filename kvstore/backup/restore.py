@@ -1,12 +1,12 @@
-"""Makes a new state from a backup. It has the backup's records and leases, but no history and no sessions.
+"""Building a new state from a backup.
 
-It also has the backup's access keys and revoked certificates (`backup/access.py`), and each lease keeps its
-owner. So programs go on with the keys, leases and locks that they have.
+The state contains the backup's records, leases, access keys and certificate revocations (`backup/access.py`), but no
+history or sessions. Leases keep their owners, so applications can continue to use their keys, leases and locks.
 
-Its revisions and its log begin `RESTORED_AHEAD` above the backup's revision. The old store may have gone on after the
-backup, and its clients remember revisions, leases, sessions and fencing tokens of that time. The restored store must
-not use these numbers again. Otherwise a watch would miss events, a compare would hold by chance, and a client would
-revoke a lease of another one.
+Revisions and log indexes start `RESTORED_AHEAD` above the backup's revision. The old store may have kept running after
+the backup, and its clients may still hold revisions, lease ids, session ids and fencing tokens from that period. If
+these were reused, a watch could miss events, a comparison could succeed by coincidence, and a client could revoke
+another client's lease.
 """
 
 from __future__ import annotations
@@ -36,27 +36,27 @@ from kvstore.state.storage.layout import (
 from kvstore.state.storage.storage import Storage
 
 FIRST_TERM = 1
-# Records in one write batch of the storage.
+# A write batch is flushed at either limit. The byte limit bounds memory use when records are large.
 _BATCH_RECORDS = 1000
-# A batch also ends at this size, so that large records need little memory.
 _BATCH_BYTES = 8 * 1024 * 1024
-# While changes are applied, the storage has the last renewal of each lease here. There may be many millions of them.
+# Temporary key prefix for each lease's last renewal during replay. There may be too many to hold in memory.
 _RENEWED = b"~"
 
 
 def first_index(revision: int) -> int:
-    """Return the first index of the log after restoring a backup of this revision.
+    """Return the first log index after restoring a backup of this revision.
 
-    The first entry stands for all that the backup holds. The index is not 1, where an empty log begins: so the leader
-    knows that it must send a snapshot to a node that joins.
+    That entry represents the entire backup. Because its index is above 1, the leader knows that joining nodes need a
+    snapshot.
     """
     return revision + RESTORED_AHEAD
 
 
 class Restoring:
-    """Fills an empty storage. Call `records` and `leases` as often as needed, then `end`.
+    """Populates empty storage. Call the `add_*` methods as needed, then `finish`.
 
-    If changes follow the backup, call `change` for its records as well, and `renew`. Call `attach` after the last.
+    For a point-in-time restore, pass both the base's records and later changes to `apply_changes` instead of
+    `add_records`, and call `attach_leases` after the last change and renewal.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -72,7 +72,7 @@ class Restoring:
             self._put(CURRENT + record.key, pack(record))
 
     def change(self, records: tuple[Record, ...], deleted: tuple[bytes, ...] = ()) -> None:
-        """Write and delete records, without putting them under their leases."""
+        """Write and delete records without attaching them to their leases."""
         for record in records:
             self._put(CURRENT + record.key, pack(record))
         for key in deleted:
@@ -83,8 +83,7 @@ class Restoring:
             self._put(_RENEWED + pack_u64(renewal.lease), layout.encode(renewal))
 
     def attach(self) -> tuple[PagedHash, dict[int, Renewal | None]]:
-        """Put all records under their leases. Returns the hash of the records, and for each of these leases its last
-        renewal, if that is known."""
+        """Attach records to their leases. Returns the records' hash and each such lease's last renewal, if known."""
         self._write()
         hashed = PagedHash()
         leases: dict[int, Renewal | None] = {}
@@ -100,7 +99,7 @@ class Restoring:
         return hashed, leases
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
-        """Call it after `leases`. A new key must not get the number of a removed key that still owns a lease."""
+        """Add the access keys. Call after `add_leases`, so that the numbers of removed lease owners are not reused."""
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._last_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
@@ -115,11 +114,11 @@ class Restoring:
             self._last_owner = max(self._last_owner, lease.owner)
 
     def end(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
-        """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
+        """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
 
-        Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
-        `OLDEST`, because the members may be restored by different programs. `command_time` is from the extension, or
-        None if the backup has none.
+        Leases resume from that time. `members` is the encoded Raft configuration, and `command_time` comes from the
+        extension, or is None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be
+        restored by different releases.
         """
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)

@@ -35,33 +35,30 @@ from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import private
 from kvstore.system.installed import version
 
-# Requests for the status of leases at one time. They keep a node busy between two round trips.
+# Concurrent lease status requests, enough to hide the round-trip time.
 _LEASES_AT_ONCE = 64
 
-# The node that the backup reads from may stop, or replace its state with a snapshot. Then the backup starts again with
-# another node.
+# The backup restarts on another node if its source stops or installs a snapshot.
 _ATTEMPTS_MAX = 6
 
-# If a whole backup were synced at its end, the log of a node on the same disk would wait for it.
+# Sync incrementally, because one large sync at the end would stall the log of any node on the same disk.
 _SYNC_BYTES = 4 * 1024 * 1024
 
-# Enough for an election. A cluster that cannot keep notes yet lets each backup wait this long.
+# Long enough for an election. Every backup waits this long if the cluster does not accept reports yet.
 _NOTE_TIMEOUT_S = 2.0
 
-# Called as `progress(done, total)`, with bytes of records. It starts at 0 again if the backup starts again.
+# Called as `progress(done, total)`, in bytes of records. Resets to 0 if the backup restarts.
 Progress = Callable[[int, int], object]
 
 
 @contextmanager
 def new_file(path: str, dir_fd: int | None = None) -> Iterator[BinaryIO]:
-    """Open a new file for a block, which writes and syncs it. It appears at `path` after the block has ended without an
-    error. Otherwise `path` stays as it was. Only the owner can use the file, even if the one that it replaces was open
-    to others.
+    """Yield a temporary file, accessible only to its owner, that replaces `path` if the block succeeds.
 
-    Its directory is not synced yet. Raises `OSError`. If the incomplete file cannot be removed, a note at the error
-    says so.
+    The caller must sync the file and then its directory. Raises `OSError`. If the temporary file cannot be removed
+    after an error, a note is added to the exception.
     """
-    # A random part in the name, because two backups may write to the same path at the same time.
+    # The name is random because two backups may write to the same path concurrently.
     partial = f"{path}.{secrets.token_hex(4)}.part"
     try:
         with open(partial, "xb", opener=lambda name, flags: private(name, flags, dir_fd)) as opened:
@@ -78,7 +75,7 @@ def new_file(path: str, dir_fd: int | None = None) -> Iterator[BinaryIO]:
 
 
 def sync_directory_of(path: str, dir_fd: int | None = None) -> None:
-    """Sync the directory of the file at `path`, so that a power loss cannot undo its name. Raises `OSError`."""
+    """Sync the directory containing `path`, so that its entry survives a power loss. Raises `OSError`."""
     try:
         SystemFiles().sync_dir(os.path.dirname(path)) if dir_fd is None else disk.sync(dir_fd)
     except OSError as error:
@@ -86,7 +83,7 @@ def sync_directory_of(path: str, dir_fd: int | None = None) -> None:
             return
         text = (
             f"{path} is complete, but its directory could not be synced ({error}), so a power loss may remove the "
-            "file: check the disk, and make another backup"
+            "file: check the disk, and take another backup"
         )
         raise OSError(error.errno, text) from error
 
@@ -95,10 +92,12 @@ def _free_place(path: str | os.PathLike[str], overwrite: bool) -> str:
     place = absolute_path(path)
     if os.path.exists(place):
         if not os.path.isfile(place):
-            raise FileExistsError(errno.EEXIST, "this is not a file, and stays as it is: choose another name", place)
+            raise FileExistsError(
+                errno.EEXIST, "cannot overwrite something that is not a file: choose another name", place
+            )
         if not overwrite:
             raise FileExistsError(
-                errno.EEXIST, "the file exists already: choose another name, or pass overwrite=True", place
+                errno.EEXIST, "the file already exists: choose another name, or pass overwrite=True", place
             )
     return place
 
@@ -113,15 +112,17 @@ async def back_up_to(
     on_encrypted: Callable[[bytes], object] = lambda block: None,
     dir_fd: int | None = None,
 ) -> BackupResult:
-    """Write a backup to a new file at `path`. See `Client.backup`. With `keys`, it is signed and encrypted, and
-    `on_encrypted` gets each block of the file. Such a backup cannot start again with another node. With `dir_fd`,
-    `path` is a name in that directory, and is always overwritten."""
+    """Write a backup to a new file at `path`. See `Client.backup`.
+
+    With `keys`, the backup is signed and encrypted, and each block of ciphertext is passed to `on_encrypted`. Such a
+    backup cannot restart on another node. With `dir_fd`, `path` is relative to that directory and always overwritten.
+    """
     place = _free_place(path, overwrite) if dir_fd is None else os.fspath(path)
     with new_file(place, dir_fd) as opened:
         with encrypting(cast(BinaryIO, _Tee(opened, on_encrypted)), keys) if keys else nullcontext(opened) as stream:
             made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened), keys=keys)
         opened.flush()
-        await asyncio.to_thread(disk.sync, opened.fileno())  # for a large file, the disk may take seconds
+        await asyncio.to_thread(disk.sync, opened.fileno())  # may take seconds for a large file
     sync_directory_of(place, dir_fd)
     return made
 
@@ -134,7 +135,7 @@ def _syncing(file: BinaryIO) -> InThread:
         nonlocal synced_bytes
         work(records)
         size_bytes = os.fstat(file.fileno()).st_size
-        if abs(size_bytes - synced_bytes) >= _SYNC_BYTES:  # it shrinks if the backup starts again
+        if abs(size_bytes - synced_bytes) >= _SYNC_BYTES:  # the file shrinks if the backup restarts
             disk.sync(file.fileno())
             synced_bytes = size_bytes
 
@@ -142,8 +143,10 @@ def _syncing(file: BinaryIO) -> InThread:
 
 
 async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, keys: Sequence[WriteKey]) -> BackupResult:
-    """Write a backup into an open stream, such as standard output. Nothing that was written is taken back, so the
-    backup cannot start again with another node once its first page has come. Raises `OSError` if a write fails."""
+    """Write a backup to an open stream, such as standard output. Raises `OSError` if a write fails.
+
+    The stream is never rewound, so the backup cannot restart on another node after the first page.
+    """
     with encrypting(stream, keys) if keys else nullcontext(stream) as clear:
         made = await back_up(client, cast(BinaryIO, _ForwardOnly(clear)), version(), progress, keys=keys)
     stream.flush()
@@ -153,14 +156,16 @@ async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, key
 
 
 async def noted(client: Listener, making: Awaitable[BackupResult]) -> BackupResult:
-    """Wait for a backup, and tell the cluster of it. If the cluster cannot be told, only log a warning."""
+    """Await a backup and report it to the cluster. A failure to report is only logged."""
     now = asyncio.get_running_loop().time
     began = now()
     made = await making
     try:
         await client.note_backup(made.revision, now() - began, timeout=_NOTE_TIMEOUT_S)
     except KvError as error:
-        logging.getLogger("kvstore").warning("the backup is complete, but the cluster was not told of it: %s", error)
+        logging.getLogger("kvstore").warning(
+            "the backup is complete, but could not be reported to the cluster: %s", error
+        )
     return made
 
 
@@ -171,7 +176,7 @@ class Listener(Protocol):
 
 
 class _ForwardOnly:
-    """Hides that a stream can seek. After `>> FILE`, its position is 0 although the file has other data."""
+    """Makes a stream unseekable. After `>> FILE`, its position is 0 even if the file already contains data."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self.write = stream.write
@@ -181,7 +186,7 @@ class _ForwardOnly:
 
 
 class _Tee:
-    """Passes all that is written to a file to a function as well."""
+    """Passes everything written to a file to a callback as well."""
 
     def __init__(self, file: BinaryIO, copy: Callable[[bytes], object]) -> None:
         self._file, self._copy, self.flush = file, copy, file.flush
@@ -192,7 +197,7 @@ class _Tee:
 
 
 class Source(Protocol):
-    """The calls of the client that a backup uses."""
+    """The client methods that a backup needs."""
 
     async def status(self, address: str = "") -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...
@@ -215,16 +220,15 @@ async def back_up(
     in_thread: InThread = asyncio.to_thread,
     keys: Sequence[WriteKey] = (),
 ) -> BackupResult:
-    """Write all records and leases, as they are at one revision, into an open file.
+    """Write a snapshot of all records at one revision, and all leases, to an open file, signed with `keys`.
 
-    The memory that it needs is a few pages of records. New writes cannot delay its end. If the node that it reads from
-    is lost, it starts again with another node. `wall_ms` returns the time that is noted in the file, and `in_thread`
-    runs a function in a thread. `keys` sign the file. Raises `Unavailable` if no node could be read to the end.
+    Only a few pages of records are held in memory, and concurrent writes cannot prolong the backup. If the source node
+    fails, the backup restarts on another. Raises `Unavailable` if no attempt succeeds.
     """
     status = await client.status()
     access_keys = await client.access_list()
     revoked = await client.certificates_revoked()
-    # Followers first, because the leader has the most to do. An empty address means any node that the client can reach.
+    # Prefer followers, because the leader is busiest. An empty address means any reachable node.
     alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
     followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
     start = file.tell() if file.seekable() else None
@@ -232,7 +236,7 @@ async def back_up(
         made_ms = wall_ms()
         try:
             pages = _exported(client, await client.export(address=address), address)
-            leapt_ms = (await client.status(address)).leapt_ms  # it must not be older than the records
+            leapt_ms = (await client.status(address)).leapt_ms  # must not predate the records
         except Unavailable:
             if attempt == _ATTEMPTS_MAX:
                 raise
@@ -245,11 +249,11 @@ async def back_up(
                 raise
             file.seek(start)
             file.truncate()
-    raise AssertionError("a cycle does not end")
+    raise AssertionError("unreachable")
 
 
 async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGenerator[ExportPage, None]:
-    """Yield all pages of an export that has begun. The next page is already requested while one is used."""
+    """Yield `page` and the rest of its export, prefetching one page ahead."""
     number = 0
     while page.more:
         number += 1
@@ -263,7 +267,7 @@ async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGene
 
 
 def _give_up(task: asyncio.Future[Any]) -> None:
-    """Cancel a task if it has not ended, and take its error, which nobody needs any more."""
+    """Cancel a task, and retrieve any exception so that asyncio does not log it."""
     task.cancel()
     task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
@@ -298,19 +302,17 @@ async def _write(
                 if listing is None:
                     revision, checksum = page.revision, page.checksum
                     writer.header(replace(header, revision=revision), access_keys, revoked)
-                    # Leases are read as they are now, not as of that revision. If one was granted since, it has no
-                    # records in this backup.
+                    # Leases are not versioned. One granted after this revision simply has no records in the backup.
                     listing = asyncio.ensure_future(_leases(client))
                 await in_thread(write, page.records)
                 progress(done_bytes, page.size_bytes)
-        assert listing is not None, "there is at least one page"
+        assert listing is not None, "an export has at least one page"
         leases = await listing
     finally:
         if listing is not None:
             _give_up(listing)
     for lease in leased - leases.keys():
-        # This lease expired or was revoked after the revision and before it was read. Its records are to be deleted
-        # soon after a restore.
+        # The lease ended after the backup's revision, so its records should expire soon after a restore.
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
     writer.leases(tuple(leases[lease] for lease in sorted(leases)))
     end = writer.end(keys)
@@ -327,7 +329,7 @@ async def _leases(client: Source) -> dict[int, SavedLease]:
         except Refused as error:
             if error.code != "lease_not_found":
                 raise
-            return  # it is gone since it was listed
+            return  # expired or revoked since it was listed
         leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms, status.owner)
 
     for at in range(0, len(ids), _LEASES_AT_ONCE):

@@ -1,1 +1,1 @@
-"""The `kvstore` command. Begin with `main.py`, whose `MODULES` maps subcommands to files."""
+"""The `kvstore` command. Start with `main.py`, where `MODULES` lists each module's subcommands."""

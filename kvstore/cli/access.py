@@ -1,4 +1,4 @@
-"""`kvstore access …`: access keys, which say who a client is and what it may do."""
+"""The `kvstore access` commands, which manage access keys."""
 
 from __future__ import annotations
 
@@ -40,11 +40,10 @@ from kvstore.protocol.secret import hash_of, new_secret
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-# Long enough to give the new secret to all programs on a working day.
+# Allows a working day for rolling out the new secret.
 _OVERLAP_S = 24 * 3600.0
 
-# The words of `list` for a key without a secret.
-_WITHOUT_SECRET = {True: "for clients without a key", False: "only a certificate"}
+_WITHOUT_SECRET = {True: "for clients without a key", False: "certificate only"}
 
 name_argument = click.argument("name", type=NodeName())
 
@@ -63,7 +62,7 @@ def group() -> None:
 
 
 def rights_options(command: F) -> F:
-    """Add the options for rights. The command gets an argument for each."""
+    """Add the options that specify a key's permissions."""
     prefixes = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
     for option in (
         click.option("--admin", is_flag=True, help="Allow everything: members, access keys, backups, all records."),
@@ -87,7 +86,7 @@ def rights_options(command: F) -> F:
 
 
 class _Rights:
-    """The rights that the options of a command ask for."""
+    """Permissions parsed from command-line options."""
 
     def __init__(
         self,
@@ -103,7 +102,7 @@ class _Rights:
         self.append = [to_key(prefix, encoding) for prefix in append]
         self.retention_s = retention_s or 0
         if retention_s and not append:
-            raise click.UsageError("--retention is about the records of --append: give that too")
+            raise click.UsageError("--retention requires --append")
 
 
 @group.command()
@@ -142,9 +141,9 @@ def add(
     downtime, first create the key `anybody`, which applies to clients without a key:
 
     \b
-      kvstore access add anybody --admin                   as before: every client may do everything
-      kvstore access add ops --admin                       then a key for each program, and restart the programs
-      KVSTORE_URL=… kvstore access remove anybody          at the end, with the URL of `ops`
+      kvstore access add anybody --admin                   every client keeps full access
+      kvstore access add ops --admin                       add a key for each program, and restart it
+      KVSTORE_URL=… kvstore access remove anybody          finally, using the URL for `ops`
     """
     rights = _Rights(read, write, read_write, append, retention_s, encoding)
     secret = "" if certificate or name == ANYBODY else new_secret()
@@ -169,11 +168,11 @@ def add(
         _show_secret(cluster, name, secret, output)
     else:
         who = "without an access key" if name == ANYBODY else f"with the certificate {name!r}"
-        print_result(output, {"name": name}, f"clients {who} have these rights now")
+        print_result(output, {"name": name}, f"permissions granted to clients {who}")
 
 
 async def _cluster(client: Client, connection: Connection) -> Cluster:
-    """Return the cluster with the addresses that its members tell, because those are right on every machine."""
+    """Return the cluster with its members' advertised addresses, which are valid on every machine."""
     members = (await client.status()).members
     addresses = tuple(member.client_address for member in members if member.client_address)
     own = parse_cluster(connection.endpoints)
@@ -183,10 +182,9 @@ async def _cluster(client: Client, connection: Connection) -> Cluster:
 async def _made_sure(
     creating: Awaitable[object], connection: Connection, cluster: Cluster, credentials: Credentials
 ) -> None:
-    """Await a request that creates a secret. If its outcome is unknown, find out whether the secret is valid.
+    """Await a request that creates a secret. If its outcome is unknown, test the secret by connecting with it.
 
-    This is necessary for the first key of a cluster. If its response is lost, the client cannot ask again, because it
-    has no key.
+    A request for a cluster's first key cannot simply be retried, because the client that sent it has no key.
     """
     try:
         await creating
@@ -207,7 +205,7 @@ async def _made_sure(
 def _show_secret(cluster: Cluster, name: str, secret: str, output: str) -> None:
     url = cluster.url(Credentials(name, secret))
     print_result(output, {"name": name, "secret": secret, "url": url}, f"{VARIABLES[0]}={url}")
-    check_output(needs_reader=True, advice=f"So nobody knows the new secret of {name}: see `kvstore access --help`.")
+    check_output(needs_reader=True, advice=f"The new secret for {name} is lost: see `kvstore access --help`.")
 
 
 @group.command()
@@ -227,12 +225,12 @@ def change(
     output: str,
     connection: Connection,
 ) -> None:
-    """Replace all rights of an access key with the given ones.
+    """Replace the permissions of an access key.
 
     \b
       kvstore access change shop --read-write order/
 
-    The change applies to every later request, and ends watches that need a revoked right.
+    The change applies to every later request, and cancels watches that need a revoked permission.
     """
     rights = _Rights(read, write, read_write, append, retention_s, encoding)
 
@@ -247,7 +245,7 @@ def change(
         )
 
     connection.call(replace_rights)
-    print_result(output, {"name": name}, f"{name} has these rights now")
+    print_result(output, {"name": name}, f"permissions updated for {name}")
 
 
 @group.command()
@@ -263,7 +261,7 @@ def remove(name: str, output: str, connection: Connection) -> None:
     The last admin key cannot be removed.
     """
     connection.call(lambda client: client.access_remove(name))
-    print_result(output, {"name": name}, f"{name} is removed")
+    print_result(output, {"name": name}, f"removed {name}")
 
 
 @group.command()
@@ -288,13 +286,13 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
       kvstore access rotate shop                           give the new URL to all programs that use the key
       kvstore access rotate shop --finish                  then invalidate the old secret
 
-    Without --finish, the old secret expires after a day. If a secret was stolen, do both at once.
+    Without --finish, the old secret expires after a day. If a secret was stolen, run both commands immediately.
     """
     if finish and undo:
-        raise click.UsageError("choose either --finish or --undo")
+        raise click.UsageError("--finish and --undo are mutually exclusive")
     if finish or undo:
         connection.call(lambda client: _end_secret(client, name, older=finish))
-        print_result(output, {"name": name}, f"{name} has one secret now, the {'new' if finish else 'old'} one")
+        print_result(output, {"name": name}, f"only the {'new' if finish else 'old'} secret of {name} is now valid")
         return
     secret = new_secret()
 
@@ -320,7 +318,7 @@ async def _end_secret(client: Client, name: str, *, older: bool) -> None:
 @output_option
 @connection_options
 def list_(encoding: str, output: str, connection: Connection) -> None:
-    """List the access keys and their rights.
+    """List the access keys and their permissions.
 
     \b
       kvstore access list
@@ -330,7 +328,7 @@ def list_(encoding: str, output: str, connection: Connection) -> None:
         print_json([as_json(key, encoding) for key in keys])
         return
     if not keys:
-        say("there are no access keys: every client may do everything")
+        say("there are no access keys: every client has full access")
         return
     print_table(("name", "may read", "may write", "secrets"), [_row(key, encoding) for key in keys])
 
@@ -347,7 +345,7 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     writes = f"{told(key.write)}{' (admin)' if key.admin else ''}"
     if key.append:
         retention = f", kept at least {key.retention_ms / 1000:.0f} s" if key.retention_ms else ""
-        writes += f" (only append: {told(key.append)}{retention})"
+        writes += f" (append only: {told(key.append)}{retention})"
     return key.name, told(key.read), writes, secrets_told
 
 
@@ -377,7 +375,7 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
 
     name, secret = f"rescue-{secrets.token_hex(3)}", new_secret()
     if not SystemFiles().exists(f"{data_dir}/META"):
-        raise click.UsageError(f"{data_dir} is not the data directory of a node")
+        raise click.UsageError(f"{data_dir} is not a node's data directory")
     try:
         order(SystemFiles(), data_dir, name, hash_of(secret), SystemClock.wall_ms())
     except OSError as error:

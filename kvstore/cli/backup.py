@@ -1,4 +1,4 @@
-"""`backup`, `restore`, `verify`, `inspect`, `recover`: backups, and the care of a store's data."""
+"""The `backup`, `restore`, `verify`, `inspect` and `recover` commands."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ from kvstore.protocol.model import BackupResult, Member
 from kvstore.system.files.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
-# Clocks of two machines may differ by this much without a warning.
+# Clock skew between machines that is tolerated without a warning.
 _CLOCKS_DIFFER_S = 60
-# Under its other names, --force would replace the link in /dev by a file.
+# The aliases are recognised so that --force does not replace a link in /dev with a regular file.
 _STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
-# The capacity of a pipe, so that no read ends within a word.
+# Read a pipe's full capacity, so that a label is never split across reads.
 _PIPE_BYTES = 64 * 1024
-_UNAUTHENTICATED = "unauthenticated: no signature was verified, so anybody who can write to it may have forged it"
+_UNAUTHENTICATED = "unauthenticated: no signature was verified, so anyone with write access could have forged it"
 
 
 class Duration(click.ParamType[float]):
-    """A time with a unit, such as 90s, 30m, 24h or 7d. The command gets seconds."""
+    """A duration such as 90s, 30m, 24h or 7d, converted to seconds."""
 
     name = "duration"
     _UNITS_S: ClassVar = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
@@ -57,12 +57,14 @@ class Duration(click.ParamType[float]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         matched = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", value)
         if matched is None:
-            self.fail(f"{value!r} is not a duration; write a number above 0 with s, m, h or d, such as 7d", param, ctx)
+            self.fail(
+                f"{value!r} is not a duration; use a positive integer followed by s, m, h or d, such as 7d", param, ctx
+            )
         return int(matched[1]) * self._UNITS_S[matched[2]]
 
 
 class Moment(click.ParamType[int]):
-    """A time of ISO 8601 with its zone. The command gets milliseconds since 1970."""
+    """An ISO 8601 time with a time zone, converted to Unix milliseconds."""
 
     name = "time"
 
@@ -73,7 +75,7 @@ class Moment(click.ParamType[int]):
                 self.fail(f"{value!r} has no time zone; add Z for UTC, or an offset such as +01:00", param, ctx)
             return (moment.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
         except (ValueError, OverflowError):
-            self.fail(f"{value!r} is not a time; write it like 2030-01-31T13:00:00Z", param, ctx)
+            self.fail(f"{value!r} is not a time; use the format 2030-01-31T13:00:00Z", param, ctx)
 
 
 identity_option = click.option(
@@ -84,7 +86,7 @@ identity_option = click.option(
 unauthenticated_option = click.option(
     "--allow-unauthenticated",
     is_flag=True,
-    help="Skip signature verification, for an encrypted backup of 2.0.0 or earlier.",
+    help="Skip signature verification, for an encrypted backup from 2.0.0 or earlier.",
 )
 
 
@@ -118,7 +120,7 @@ unauthenticated_option = click.option(
 )
 @click.option("--print-write-key", is_flag=True, help="Print the write key for the age private key in FILE.")
 @click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
-@click.option("--labels", is_flag=True, help="With --follow: keep the last word from a pipe in the manifest.")
+@click.option("--labels", is_flag=True, help="With --follow: record the latest label piped to stdin in the manifest.")
 @output_option
 @connection_options
 def backup(
@@ -154,7 +156,7 @@ def backup(
     killed, you can delete the partial file.
 
     If FILE is -, the backup goes to standard output, and the summary to standard error. After an error that output is
-    incomplete, and `kvstore restore` refuses it. Use `set -o pipefail` to detect the error in a pipeline.
+    incomplete, and `kvstore restore` rejects it. Use `set -o pipefail` to detect the error in a pipeline.
 
     With --follow, the command saves each change within a second, so that `kvstore restore --at` can go back to any
     moment. It waits while the cluster is unavailable, and resumes after a restart. Stop it with SIGTERM or Ctrl-C.
@@ -162,8 +164,8 @@ def backup(
     \b
     Exit code 0: done.
     Exit code 1: the file cannot be written. With --check: it is damaged, has a gap, or is not signed with your key.
-    Exit code 2: FILE exists already.
-    Exit code 3: no node could be read to the end.
+    Exit code 2: FILE already exists.
+    Exit code 3: no node could supply a complete backup.
     Exit code 5: the directory is in use, or belongs to another cluster.
 
     After an error, FILE is unchanged, unless the message says otherwise.
@@ -172,24 +174,27 @@ def backup(
         "--print-write-key": {"print_write_key"},
         "--check": {"check", "identity", "allow_unauthenticated"},
         "--follow": {"follow", "keep", "base_every", "recipients", "labels"},
-        "one backup": {"force", "recipients"},
+        "a one-off backup": {"force", "recipients"},
     }
-    mode = "--print-write-key" if print_write_key else "--check" if check else "--follow" if follow else "one backup"
+    mode = (
+        "--print-write-key" if print_write_key else "--check" if check else "--follow" if follow else "a one-off backup"
+    )
     context = click.get_current_context()
     for option in context.command.params:
         if option.name in set().union(*modes.values()) - modes[mode] and (
             context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT
         ):
-            raise click.UsageError(f"{option.opts[0]} cannot be used for {mode}")
+            raise click.UsageError(f"{option.opts[0]} cannot be used with {mode}")
     keys = [WriteKey.parse(text) for text in write_keys]
     if set(recipients) - {key.recipient for key in keys}:
         raise click.UsageError(
-            "encrypted backups are signed, so a public key is not enough. Where you keep its private key, run "
-            "`kvstore backup --print-write-key age.key`. Then set KVSTORE_WRITE_KEYS to the output here"
+            "encrypted backups are signed, so a public key is not enough. Run `kvstore backup --print-write-key "
+            "age.key` on the machine that holds the private key, then set KVSTORE_WRITE_KEYS to its output on this "
+            "machine"
         )
     if print_write_key:
         with _disk_may_fail(f"read {file}"):
-            key = Identity(file).write_keys[0]  # a shop's second key has a public key that must stay secret
+            key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
         say(f"{key.recipient}:{key.secret}")
     elif check:
         private = None if identity is None else Identity(identity)
@@ -204,7 +209,7 @@ def _follow(
     path: str, keys: Sequence[WriteKey], keep_s: float, base_every_s: float, labels: bool, connection: Connection
 ) -> None:
     if path in _STANDARD_OUTPUT or (os.path.exists(path) and not os.path.isdir(path)):
-        raise click.UsageError("--follow needs a directory; it makes one that is missing")
+        raise click.UsageError("--follow needs a directory, which is created if it does not exist")
     if labels and stat.S_IFMT(os.fstat(0).st_mode) not in (stat.S_IFIFO, stat.S_IFSOCK):
         raise click.UsageError("--labels needs a pipe as standard input")
     log = server_log("backup", "auto", "info")
@@ -225,7 +230,7 @@ def _follow(
         with suppress(asyncio.CancelledError):
             await following
 
-    advice = "If the disk is full, free some space or lower --keep. Then start again: the follower goes on where it was"
+    advice = "If the disk is full, free some space or lower --keep. The backup resumes when you run the command again"
     with _disk_may_fail(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
         connection.call(run)
 
@@ -240,7 +245,7 @@ def _check(file: str, identity: Identity | None, trusted: Sequence[WriteKey], ou
             text = f"{made.records} records and {made.leases} leases at revision {made.revision}, digest {digest}"
         else:
             reader = DirectoryReader(file, identity, trusted)
-            while True:  # it repeats only if a follower has dropped an old base meanwhile
+            while True:  # retry only if a running follower pruned an old base during the check
                 try:
                     is_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
                     break
@@ -248,23 +253,23 @@ def _check(file: str, identity: Identity | None, trusted: Sequence[WriteKey], ou
                     before, reader = reader, DirectoryReader(file, identity, trusted)
                     if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
                         raise
-            span = reader.spans[-1]  # a chain of 1.0.0 may come before it
+            span = reader.spans[-1]  # may be preceded by a 1.0.0 chain
             document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": is_read}
             text = "; and ".join(map(str, reader.spans))
-            text += "" if is_read else ". Only hashes were compared: --identity also proves the private key"
+            text += "" if is_read else ". Only hashes were compared: pass --identity to test decryption too"
     text += ". It is authentic" if trusted else f". It is {_UNAUTHENTICATED}"
-    print_result(output, {"file": file, **document, "authenticated": bool(trusted)}, f"{file} is whole: {text}")
+    print_result(output, {"file": file, **document, "authenticated": bool(trusted)}, f"{file} is intact: {text}")
 
 
 def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, connection: Connection) -> None:
     is_stream = file in _STANDARD_OUTPUT
     if is_stream:
         if sys.stdout.isatty():
-            raise click.UsageError("a backup cannot go to a terminal; name a file, or pipe it to another program")
+            raise click.UsageError("cannot write a backup to a terminal; specify a file, or pipe it to another program")
     elif os.path.exists(file) and not os.path.isfile(file):
         raise click.UsageError(f"{file!r} is not a file; choose another name, or - for standard output")
     elif os.path.exists(file) and not force:
-        raise click.UsageError(f"{file} exists already; choose another name, or pass --force")
+        raise click.UsageError(f"{file} already exists; choose another name, or pass --force")
     name = "standard output" if is_stream else file
     with _disk_may_fail(f"write {name}"), progress("MiB") as report:
 
@@ -292,7 +297,7 @@ def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, c
 
 @contextmanager
 def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
-    """Report an error of the disk as such, not as a bug. Print the notes of any error."""
+    """Convert `OSError` to a user-facing error, and print the notes attached to any exception."""
     try:
         yield
     except BaseException as error:
@@ -320,7 +325,7 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
     "taken_keys",
     multiple=True,
     metavar="NAME",
-    help="For a directory: also restore this access key, as the backup last saw it. May be repeated.",
+    help="For a directory: also restore this access key, in its latest saved state. May be repeated.",
 )
 @click.option(
     "--ignore-later",
@@ -371,12 +376,12 @@ def restore(
       kvstore restore shop.backup --data-dir shop.data
       ssh vault cat shop.backup | kvstore restore - --data-dir shop.data
 
-    FILE may be the directory of `kvstore backup --follow`. Without --at and --revision, you get its newest state:
+    FILE may be a directory written by `kvstore backup --follow`. Its latest state is restored by default.
 
     \b
       kvstore restore backups --at 2030-01-31T13:00:00Z --data-dir shop.data
 
-    Access keys are restored as of that time, but later removals, revocations, rotations and reductions of rights
+    Access keys are restored as of that time, but later removals, revocations, rotations and permission reductions
     still apply. Keys created later are listed but not restored, because an intruder may have created them.
 
     For a cluster of one node:
@@ -392,7 +397,7 @@ def restore(
     \b
     Exit code 0: done.
     Exit code 1: FILE is damaged, is not signed with your key or does not contain that state, or a disk failed.
-    Exit code 2: wrong usage.
+    Exit code 2: usage error.
     Exit code 5: the directory is not empty or is in use, or the name is not valid.
 
     After an error, the directory is unchanged, unless the message says what to remove first.
@@ -403,22 +408,21 @@ def restore(
 
     if name is None:
         if peers is not None:
-            raise click.UsageError(
-                "--peers names the nodes of a cluster: say with --name which of them the directory is for"
-            )
+            raise click.UsageError("--peers requires --name, which selects the node that the directory is for")
         name = EMBEDDED_NODE
     members = parse_peers(peers) if peers is not None else (Member(name, "", "", "", True),)
     is_directory = file != "-" and os.path.isdir(file)
     if at_ms is not None and revision is not None:
-        raise click.UsageError("give --at or --revision, but not both")
+        raise click.UsageError("--at and --revision are mutually exclusive")
     if not is_directory and (at_ms is not None or revision is not None or chain or taken_keys or ignored):
         raise click.UsageError(
-            "a file has only one state; --at, --revision and their like need a directory of `backup --follow`"
+            "a backup file contains only one state; --at, --revision and related options need a directory written by "
+            "`backup --follow`"
         )
     try:
         if file != "-":
             check_private(file)
-    except StartupError as error:  # a restore is urgent, so this is only a warning
+    except StartupError as error:  # only warn, because restores are urgent
         say(f"warning: {error.message}", err=True)
     with (
         _disk_may_fail(f"restore {file} to {data_dir}"),
@@ -444,14 +448,14 @@ def restore(
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCKS_DIFFER_S:
         say(
-            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; until then no lease expires",
+            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
+            "it catches up",
             err=True,
         )
     if restored.access_keys:
         say(
-            f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. If you have removed "
-            "one after the end of the backup, remove it again: `kvstore access remove`. The same holds for "
-            "`kvstore certs revoke`",
+            f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. Repeat any `kvstore "
+            "access remove` or `kvstore certs revoke` that you ran after the backup ended",
             err=True,
         )
     for key, change in restored.changed_keys.items():
@@ -460,13 +464,13 @@ def restore(
         say("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
         say(
-            f"warning: later access keys, and later rights of keys, are left out: {', '.join(restored.later_keys)}. If "
-            "you trust one, restore again with --take-key NAME",
+            "warning: these access keys were created or extended after the restore point, and those changes were not "
+            f"restored: {', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
             err=True,
         )
     if restored.lacks_admin:
         rescue = "kvstore access rescue --data-dir DIR"
-        say(f"warning: no admin key is left. When the cluster runs, make one with `{rescue}`", err=True)
+        say(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,
@@ -483,7 +487,7 @@ def restore(
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
-    # An older authentic backup in place of the newest one can be recognized only by its date.
+    # Only the date reveals that an older, validly signed backup was substituted for the latest one.
     moment = show_time(source.time_ms if isinstance(source, Replay) else restored.made_ms)
     document |= {"time": moment, "backup_end": moment}
     text += f" at {moment}"
@@ -507,7 +511,7 @@ def _key_may_lack() -> Iterator[None]:
     try:
         yield
     except KeyNeeded:
-        raise click.UsageError("the backup is encrypted: say with --identity which file has the private key") from None
+        raise click.UsageError("the backup is encrypted: pass the private key file with --identity") from None
 
 
 @click.command()
@@ -549,7 +553,7 @@ def verify(output: str, connection: Connection) -> int:
         same = "all replicas are the same" if verified.agree else "not all replicas are known to be the same"
         say(f"{same} at revision {verified.revision}")
         if verified.undecided:
-            say("no content is held by more replicas than any other, so it is not known which replica is damaged")
+            say("the replicas are evenly split, so the damaged ones cannot be identified")
     if verified.agree:
         return 0
     return DIFFERS if any(replica.differs for replica in verified.replicas) else NOT_COMPARED
@@ -601,7 +605,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     from kvstore.state.storage.storage import RocksStorage
     from kvstore.system.env import SystemFiles
 
-    with _disk_may_fail(f"inspect {data_dir}"), progress("looking"):
+    with _disk_may_fail(f"inspect {data_dir}"), progress("inspecting"):
         found = offline.inspect(SystemFiles(), RocksStorage, data_dir, digest=digest)
     if output == "json":
         print_json(found)
@@ -614,7 +618,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     ]
     for part in ("log", "state"):
         rows += [(f"{part}: {key.replace('_', ' ')}", _text(value)) for key, value in found[part].items()]
-    print_table(("what", "is"), rows)
+    print_table(("property", "value"), rows)
 
 
 def _text(value: object) -> str:
@@ -648,8 +652,8 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     Before you run it:
     - Acknowledged writes that never reached this node are LOST. There is no way to list them.
     - Writes in this node's log that were never acknowledged take effect.
-    - Never start a node of the old cluster again. This node refuses it, but a majority of old nodes would be the old
-      cluster once more. Add new, empty nodes with `kvstore join`.
+    - Never start a node of the old cluster again. This node would reject it, but a majority of old nodes could revive
+      the old cluster. Add new, empty nodes with `kvstore join`.
     - If several nodes survive, use the one with the most complete log. `kvstore inspect` shows it: compare the last
       term first, then the last index. Prefer a node for which it reports no damage.
 
@@ -664,7 +668,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
 
     if not yes:
         warning = (
-            f"{name} becomes the only member of a new cluster. Acknowledged writes that it does not have are lost."
+            f"{name} will become the only member of a new cluster. Acknowledged writes that it lacks will be lost."
         )
         say("", head=click.style(warning, fg="red", bold=True), err=True)
         say(f"To continue, type the name of the node, {name}:", err=True)

@@ -1,4 +1,4 @@
-"""`status`, `health`, `leave`, `member` and `transfer-leader`: show a cluster, and change its members."""
+"""The `status`, `health`, `leave`, `member` and `transfer-leader` commands."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def status(digest: bool, output: str, connection: Connection) -> int:
     async def look(client: Client) -> tuple[Responses, str]:
         nodes = await _ask_all(client, timeout_s, digest=digest)
         knows_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
-        return nodes, await _why_unusable(client, nodes) if knows_leader else f"no node leads; {_who_responds(nodes)}"
+        return nodes, await _why_unusable(
+            client, nodes
+        ) if knows_leader else f"there is no leader; {_who_responds(nodes)}"
 
     with progress("hashing") if digest else nullcontext():
         nodes, why_not = connection.call(look)
@@ -64,7 +66,7 @@ def status(digest: bool, output: str, connection: Connection) -> int:
     else:
         print_table(STATUS_COLUMNS, [_status_row(member, response, _problems(nodes)) for member, response in nodes])
     if why_not:
-        say(f"the cluster cannot be used now: {why_not}", err=True)
+        say(f"the cluster is unavailable: {why_not}", err=True)
     return UNAVAILABLE if why_not else 0
 
 
@@ -88,7 +90,7 @@ def health(output: str, connection: Connection) -> int:
         try:
             await probe_commit(client)
         except KvError as error:
-            why_not = f"no write commits: {error}"
+            why_not = f"cannot commit a write: {error}"
         try:
             nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
@@ -109,10 +111,10 @@ def _alarms(nodes: Responses) -> list[str]:
 
 
 async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
-    """Ask every member for its status. Raises `KvError` if no node responds.
+    """Fetch every member's status. Raises `KvError` if no node responds.
 
-    A node may not know that it is behind. So each has `_STATUS_TIMEOUT_S` to apply and sync what any of them has
-    committed. If it does not, its status gets a reason in `behind`.
+    A node may not know that it is lagging, so each gets `_STATUS_TIMEOUT_S` to apply and sync the highest commit index
+    reported. If it fails to, the reason is recorded in its `behind` field.
     """
     wait_s = min(timeout_s, _STATUS_TIMEOUT_S)
     members = (await newest_status(client, leader_timeout=wait_s)).members
@@ -130,7 +132,7 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
         if isinstance(response, KvError) or response.storage_error or response.behind:
             return response
         latest = response
-        with suppress(KvError, TimeoutError):  # then its last response counts
+        with suppress(KvError, TimeoutError):  # fall back to its last response
             async with asyncio.timeout(wait_s):
                 while min(latest.applied_index, latest.durable_index) < committed:
                     await asyncio.sleep(_POLL_S)
@@ -143,7 +145,7 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
 
 
 def _problems(nodes: Responses) -> dict[str, str]:
-    """Return, by name, why members do not do their part."""
+    """Return a description of the problem with each unhealthy member, keyed by name."""
     has_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
 
     def problem(response: NodeStatus | KvError) -> str:
@@ -152,13 +154,13 @@ def _problems(nodes: Responses) -> dict[str, str]:
         is_cut_off = has_leader and not response.leader
         if f"{alarms.DISK_STALLED}:{response.name}" in response.alarms:
             return response.storage_error or _STALLED
-        return response.storage_error or response.behind or ("it knows no leader" if is_cut_off else "")
+        return response.storage_error or response.behind or ("it has no known leader" if is_cut_off else "")
 
     return {member.name: why for member, response in nodes if (why := problem(response))}
 
 
 async def _why_unusable(client: Client, nodes: Responses) -> str:
-    """Return why the cluster refuses reads or writes. The text is empty if it accepts both."""
+    """Return why the cluster rejects reads or writes, or an empty string if it accepts both."""
     try:
         await probe_quorum(client)
     except KvError as error:
@@ -166,10 +168,10 @@ async def _why_unusable(client: Client, nodes: Responses) -> str:
     responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
     failed = sorted(voters & {response.name for response in responses if response.storage_error})
-    if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
-        return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
-    # With any other alarm, the cluster still serves. A probe that failed for it would turn a risk into an outage.
-    return "it accepts no writes that need space (alarm: quota)" if "quota" in _alarms(nodes) else ""
+    if failed and 2 * len(failed) >= len(voters):  # the quorum probe is a read, so it misses failed disks
+        return f"writes are rejected: the disk has failed on {', '.join(failed)}"
+    # The cluster keeps serving under other alarms. Failing a health check for them would turn a risk into an outage.
+    return "writes that need space are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
 
 
 def _who_responds(nodes: Responses) -> str:
@@ -188,9 +190,9 @@ def _who_responds(nodes: Responses) -> str:
 force_option = click.option(
     "--force",
     is_flag=True,
-    help="Remove the node even if too few of the other nodes are alive for a majority. RISK: the cluster then accepts "
-    "no writes and no linearizable reads until enough nodes are back. If they never come back, only `kvstore recover` "
-    "helps.",
+    help="Remove the node even if the remaining live nodes are not a majority. RISK: the cluster then rejects "
+    "writes and linearizable reads until enough nodes return. If they never do, you will need `kvstore "
+    "recover`.",
 )
 
 
@@ -207,7 +209,7 @@ def leave(name: str, force: bool, output: str, connection: Connection) -> None:
 
     The node may be alive or dead. If it is the leader, it first transfers leadership. If it is running, it exits.
 
-    If too few of the other nodes are alive for a majority, nothing changes, and the exit code is 1.
+    If the remaining live nodes would not be a majority, nothing changes, and the exit code is 1.
     """
     _remove(name, force, output, connection)
 
@@ -223,24 +225,24 @@ def _show_members(what: str, members: tuple[Member, ...], output: str) -> None:
 
 
 async def remove_member(client: Client, name: str, timeout_s: float, *, force: bool = False) -> tuple[Member, ...]:
-    """Remove a member. Returns the others. Raises `KvError`.
+    """Remove a member and return the remaining ones. Raises `KvError`.
 
-    If the member leads, another node becomes the leader first. That happens only after the leader has said that nothing
-    else prevents the removal. So if the removal is refused, nothing has changed.
+    If the member is the leader, leadership is transferred first, but only after the leader has confirmed that nothing
+    else prevents the removal. A rejected removal therefore has no side effects.
     """
     deadline = asyncio.get_running_loop().time() + timeout_s
     voters = [member.name for member in (await client.status()).members if member.voter]
     if voters == [name]:
-        raise Refused(f"{name} is the only voter, and a cluster needs one", code="would_lose_quorum")
+        raise Refused(f"{name} is the only voter and cannot be removed", code="would_lose_quorum")
     while True:
         try:
             return await client.member_remove(name, force=force)
         except Refused as error:
-            # The member may have become the leader again meanwhile. The deadline limits the attempts.
+            # The member may be re-elected after each transfer, so the deadline bounds the retries.
             if error.code != "cannot_remove_leader" or asyncio.get_running_loop().time() > deadline:
                 raise
         except OutcomeUnknown:
-            with suppress(KvError):  # this error would say that nothing has changed
+            with suppress(KvError):  # propagating it would wrongly imply that nothing changed
                 members = (await client.status()).members
                 if all(member.name != name for member in members):
                     return members
@@ -311,7 +313,7 @@ def promote(name: str, output: str, connection: Connection) -> None:
     1.
     """
     members = connection.call(lambda client: client.member_promote(name))
-    _show_members(f"{name} has a vote", members, output)
+    _show_members(f"{name} is now a voter", members, output)
 
 
 @click.command(name="transfer-leader")

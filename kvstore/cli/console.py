@@ -1,4 +1,4 @@
-"""`kvstore console`: a cluster in the browser."""
+"""The `kvstore console` command, which serves the web console."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from kvstore.system.descriptors import raise_limit
     "hosts",
     multiple=True,
     metavar="NAME",
-    help="A name under which browsers reach the console, besides localhost and IP addresses. May be repeated.",
+    help="A host name that browsers may use, in addition to localhost and IP addresses. May be repeated.",
 )
 @click.option(
     "--share-certificate",
     is_flag=True,
     help="Visitors without an access key use the client certificate in --endpoints. RISK: every user of this machine "
-    "gets its rights.",
+    "gets its permissions.",
 )
 @click.option("--insecure", is_flag=True, help="Send visitors' secrets to nodes on other machines, even without TLS.")
 def console(
@@ -61,7 +61,7 @@ def console(
       kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
 
     The console is a read-only view of nodes, alarms, events, records, sizes and slow requests. Each visitor signs in
-    with an access key and gets that key's rights. An access key in --endpoints is ignored.
+    with an access key and gets that key's permissions. An access key in --endpoints is ignored.
     """
     from kvstore.console.app import serving  # slow to import, and `kvstore --help` does not need it
     from kvstore.console.sessions import Sessions
@@ -77,9 +77,9 @@ def console(
             "--share-certificate needs a certificate in --endpoints, a loopback address, and no --allow-host"
         )
     if key and not certificate:
-        raise click.UsageError("--key is the private key of --certificate: pass both")
+        raise click.UsageError("--key requires --certificate")
     if any(":" in host or "/" in host for host in hosts):
-        raise click.UsageError("--allow-host takes only a name, such as ops.example, without https:// and port")
+        raise click.UsageError("--allow-host takes only a name, such as ops.example, without a scheme or port")
     raise_limit()
     asyncio.run(_serve(serving(sessions, listen, hosts=hosts, certificate=certificate or "", key=key or "")))
 

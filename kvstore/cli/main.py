@@ -1,19 +1,7 @@
-"""The `kvstore` command: the group of all commands, the exit codes, and how errors are shown.
+"""The entry point of the `kvstore` command: command loading, error reporting and exit codes.
 
-The exit codes are stable, so scripts can rely on them:
-
-    0    done
-    1    refused: nothing changed, and the same command would fail again
-    2    wrong usage of this command
-    3    unavailable: nothing changed, and the same command may succeed later (`status`, `health`: the cluster is)
-    4    outcome unknown: the change may have taken effect, or a part of it; check before you retry
-    5    cannot start: a node refused to start, or a package is not installed
-    6    not found: `get` found no such key
-    7    done, but the output could not be written
-    70   a bug in kvstore
-    130  interrupted
-
-Results go to standard output. Errors, advice and progress go to standard error.
+The exit codes listed in `EPILOG` are stable, so scripts can rely on them. Results go to standard output; errors, advice
+and progress go to standard error.
 """
 
 from __future__ import annotations
@@ -61,25 +49,25 @@ Exit codes:
   70   a bug in kvstore
   130  interrupted"""
 
-# Advice for a code. Errors without an entry here get the advice of their family.
+# Errors whose code is not listed here get the advice for their class.
 _ADVICE_BY_CODE = {
-    "storage_failed": "",  # the message of this error gives advice already
+    "storage_failed": "",  # its message already includes advice
     "lock_held": "The command did not run. Try again later, or wait longer with --wait SECONDS. Without --wait, it "
     "waits until the lock is free.",
-    "lock_lost": "If the command ran, it was ended: see what it has done before you run it again.",
-    "transfer_failed": "Nothing changed. `kvstore status` shows the nodes. Try again, or name another one.",
-    "unauthenticated": f"Nothing changed. Put the URL of a valid access key into {VARIABLES[0]}: see `kvstore access "
+    "lock_lost": "If the command had started, it was terminated. Check what it did before running it again.",
+    "transfer_failed": "Nothing changed. Check the nodes with `kvstore status`, then try again or choose another node.",
+    "unauthenticated": f"Nothing changed. Set {VARIABLES[0]} to the URL of a valid access key: see `kvstore access "
     "--help`.",
-    "access_denied": "Nothing changed. `kvstore access change` gives a key other rights. Name all that it needs, "
-    "not only the new one. The command needs an admin key.",
-    "upgrade_pending": "Nothing changed. `kvstore status` shows if a member cannot be reached. With --output json, "
-    "it also shows the version of each.",
+    "access_denied": "Nothing changed. An admin can grant access with `kvstore access change`. It replaces all of "
+    "the key's permissions, so list the existing ones too.",
+    "upgrade_pending": "Nothing changed. `kvstore status` shows unreachable members and, with --output json, each "
+    "member's version.",
 }
 _ADVICE = {
-    Unavailable: f"Nothing changed. Check that the nodes run, and that {VARIABLES[0]} or --endpoints names them. "
-    "`kvstore status` shows those that respond. Then try again, or raise --timeout.",
-    OutcomeUnknown: "The change may have taken effect. Look before you repeat it.",
-    InternalError: "This is a bug in kvstore. Please report it, with the logs of the nodes.",
+    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {VARIABLES[0]} or --endpoints. "
+    "`kvstore status` shows which ones respond. Then try again, or increase --timeout.",
+    OutcomeUnknown: "The change may have taken effect. Check before you retry.",
+    InternalError: "This is a bug in kvstore. Please report it, and include the node logs.",
 }
 
 # The names of the commands in each module.
@@ -99,8 +87,7 @@ MODULES = {
 
 
 class Commands(click.Group):
-    """Imports a command's module when the command is called. So `get` does not wait for packages that only `serve`
-    needs."""
+    """Imports command modules on demand, so that `get` does not pay for the imports of `serve`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(name for names in MODULES.values() for name in names)
@@ -117,7 +104,7 @@ class Commands(click.Group):
 
 
 def _without_package(name: str, missing: ModuleNotFoundError) -> click.Command:
-    """Return a command that says which package to install. So `kvstore --help` lists all commands on every machine."""
+    """Return a command that only reports the missing package, so that `kvstore --help` can still list it."""
     error = not_installed(missing)
     if error is None:
         raise missing
@@ -131,7 +118,7 @@ def _without_package(name: str, missing: ModuleNotFoundError) -> click.Command:
         params=[click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED)],
         context_settings={"ignore_unknown_options": True},
         add_help_option=False,
-        short_help="Needs more packages. Run it to see how to install them.",
+        short_help="Requires extra packages. Run it for instructions.",
     )
 
 
@@ -141,7 +128,7 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
         context.exit()
 
 
-# Only --help shows help, because -h may be a value that a script passes.
+# There is no -h alias, because a script might pass "-h" as a value.
 @click.group(cls=Commands, epilog=EPILOG, context_settings={"max_content_width": 100})
 @click.option(
     "--version",
@@ -171,7 +158,6 @@ def cli() -> None:
 
 
 def exit_code(error: KvError) -> int:
-    """Return the exit code for an error."""
     if isinstance(error, Refused):
         return REFUSED
     if isinstance(error, Unavailable) or (isinstance(error, StartupError) and is_io_error(error.message)):
@@ -182,7 +168,7 @@ def exit_code(error: KvError) -> int:
 
 
 def show_error(error: KvError) -> None:
-    """Print an error with its code to standard error, and what to do next."""
+    """Print an error, its code and any advice to standard error."""
     where = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
     say(f" [{error.code}]{where}: {error.message}", head=click.style("error", fg="red", bold=True), err=True)
     advice = _ADVICE_BY_CODE.get(error.code, _ADVICE.get(type(error)))
@@ -191,7 +177,7 @@ def show_error(error: KvError) -> None:
 
 
 def _show_usage(error: click.ClickException) -> None:
-    """Print an error of click. Its text may contain an argument, so it is escaped."""
+    """Print a click error, escaped because it may contain user input."""
     text = io.StringIO()
     error.show(text)
     say(text.getvalue().rstrip("\n"), err=True, keep="\n")
@@ -219,7 +205,7 @@ def _run(arguments: list[str] | None) -> int:
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
-    except OSError as error:  # a file or a stream that the user has named, and that the command cannot use
+    except OSError as error:  # a file or stream specified by the user is unusable
         _show_usage(click.ClickException(str(error)))
         return REFUSED
     except Exception as error:
@@ -234,7 +220,8 @@ def _run(arguments: list[str] | None) -> int:
 
 
 def main() -> NoReturn:
-    # If a stream is closed (`>&-`), Python has None for it. This stand-in fails at each use, as the closed one would.
+    # Python sets closed streams (`>&-`) to None. Open /dev/null instead, in the wrong mode for stdin and stdout so that
+    # using them still fails.
     for name, mode, flags in (("stdin", "r", os.O_WRONLY), ("stdout", "w", os.O_RDONLY), ("stderr", "w", os.O_WRONLY)):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode))
@@ -243,14 +230,14 @@ def main() -> NoReturn:
         sys.stdout = os.fdopen(sys.stdout.fileno(), "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # the locale may not know every character
+            stream.reconfigure(errors="backslashreplace")  # the locale may not be able to encode every character
     gc.set_threshold(*GC_THRESHOLDS)
     code = run()
-    gc.freeze()  # otherwise Python would search all modules for garbage at its end
+    gc.freeze()  # skip the full garbage collection at exit
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except OSError:  # the exit code has told that. Python would try again, and then exit with 120
+        except OSError:  # already reflected in the exit code; stop Python from retrying and exiting with 120
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     sys.exit(code)
 

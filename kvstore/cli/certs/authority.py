@@ -1,8 +1,8 @@
-"""Makes certificates: a private certificate authority (CA), and what it signs. Nothing here touches a file.
+"""A private certificate authority (CA). This module performs no I/O.
 
-A node's certificate has the node's name and addresses as alternative names, and works for both ends of a connection. A
-client's certificate has only the client's name, and only works for the end that connects. A server's certificate only
-works for the end that is dialled. `system/tls/x509.py` says what each may do.
+A node certificate lists the node's name and addresses as subject alternative names, and allows both server and client
+authentication. A client certificate carries only a name and allows only client authentication. A server certificate
+allows only server authentication. See `system/tls/x509.py` for how each is authorised.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from msgspec import Struct
 
 from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA
 
-# A new CA means new files on every machine, so it lasts. A certificate that was stolen should not.
+# The CA is long-lived because replacing it affects every machine. Other certificates expire sooner, in case of theft.
 CA_DAYS = 10 * 365
 DAYS = 365
-# Every node's certificate has these as well: for tunnels, published ports, and load balancers, whose addresses no
-# certificate can know. A client behind one passes `server_name=kvstore`.
+# Added to every node certificate for tunnels, published ports and load balancers, whose addresses are not known in
+# advance. Clients behind them pass `server_name=kvstore`.
 COMMON_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
 
 
@@ -35,13 +35,13 @@ class Issued(Struct, frozen=True):
 
 
 def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetime | None = None) -> Issued:
-    """Return a CA. With the `key` of an older one, it is a renewed CA: everything that the old one signed stays valid.
+    """Create a CA, or renew the one that owns `key`, in which case its certificates stay valid.
 
-    Raises ValueError if `key` is not a private key.
+    Raises `ValueError` if `key` is not a private key.
     """
     own = _private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(own.public_key())
-    # The name has a part of the key's hash, so two authorities never have the same name.
+    # Part of the key's hash makes the name unique.
     name = _name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
     builder = (
         _builder(name, name, own.public_key(), days, now)
@@ -61,10 +61,9 @@ def issue(
     is_server: bool = False,
     now: datetime | None = None,
 ) -> Issued:
-    """Return a certificate for a node with these host names and IP addresses, or for a client if they are None. With
-    `is_server`, it is for a server that is not a node.
+    """Issue a node certificate for these host names and IP addresses, or a client certificate if they are None.
 
-    Raises ValueError if the CA cannot be read.
+    With `is_server`, issue one for a server that is not a node. Raises `ValueError` if the CA cannot be parsed.
     """
     ca = x509.load_pem_x509_certificate(authority.certificate)
     ca_key = _private_key(authority.key)
@@ -87,7 +86,7 @@ def _alternatives(name: str, names: Iterable[str]) -> list[x509.GeneralName]:
     found: list[x509.GeneralName] = []
     for each in names:
         try:
-            if each == name:  # always as a name, even if the node is called 10.0.0.1
+            if each == name:  # always a DNS name, even if the node is called 10.0.0.1
                 raise ValueError
             found.append(x509.IPAddress(ipaddress.ip_address(each)))
         except ValueError:
@@ -102,7 +101,7 @@ def _name(name: str) -> x509.Name:
 def _private_key(key: bytes) -> ec.EllipticCurvePrivateKey:
     found = serialization.load_pem_private_key(key, password=None)
     if not isinstance(found, ec.EllipticCurvePrivateKey):
-        raise ValueError("this is not a key for ECDSA")
+        raise ValueError("not an ECDSA key")
     return found
 
 

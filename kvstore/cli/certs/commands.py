@@ -1,9 +1,9 @@
-"""`kvstore certs`: makes, renews, shows and revokes the certificates of a cluster. All files are in one directory.
+"""The `kvstore certs` commands, which create, renew, list and revoke certificates. All files share one directory:
 
-    ca.pem, ca.key        the CA. Everybody needs ca.pem. Only ca.key can make certificates
-    n1.pem, n1.key        the certificate and the private key of a node, a client or a server
+    ca.pem, ca.key        the CA. Every node and client needs ca.pem; ca.key is needed only to issue certificates
+    n1.pem, n1.key        the certificate and private key of a node, client or server
 
-The same command that made a certificate also renews it. The old files stay until the new ones are complete.
+Running a command again renews its certificate. Each file is replaced atomically.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _CA = "ca"
 _RENEW_CA = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
-COLUMNS = ("file", "of", "name", "valid until", "days", "ends with", "addresses")
+COLUMNS = ("file", "type", "name", "valid until", "days", "limited by", "addresses")
 _SERVES, _DIALS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _SECOND = timedelta(seconds=1)
 
@@ -59,7 +59,7 @@ directory_option = click.option(
 
 def days_option(default: int) -> Callable[[F], F]:
     return click.option(
-        "--days", type=Integer(1, 100 * 365), default=default, show_default=True, help="How long it is valid."
+        "--days", type=Integer(1, 100 * 365), default=default, show_default=True, help="Validity period in days."
     )
 
 
@@ -73,9 +73,12 @@ address_option = click.option(
 
 
 class Certificate(NamedTuple):
-    """A certificate in a file. `addresses` are the host names and IP addresses in it; a client's has none.
+    """A certificate summary. The field names appear in JSON output.
 
-    It is valid until the first certificate of its chain expires. If that is a CA above it, `ends_with` has its name.
+    - `of`: the type, which is "CA", "node", "client" or "server".
+    - `made`: when it was issued.
+    - `valid_until`: the earliest expiry in its chain. If that is an issuer's, `ends_with` names the issuer.
+    - `addresses`: its host names and IP addresses. Empty for a client.
     """
 
     file: str
@@ -88,19 +91,18 @@ class Certificate(NamedTuple):
 
 
 def read_certificates(path: Path, authorities: Sequence[Path] = ()) -> list[Certificate]:
-    """Read a PEM file: its first certificate, or all if it is a file of CAs. Raises `StartupError`.
+    """Return the first certificate in a PEM file, or all of them for a CA bundle. Raises `StartupError`.
 
-    The CAs above a certificate are those in the same file, and in the files `authorities`."""
+    Issuers are looked up in the same file and in `authorities`.
+    """
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", CryptographyDeprecationWarning)  # a strange serial number does no harm
+            warnings.simplefilter("ignore", CryptographyDeprecationWarning)  # non-standard serial numbers are harmless
             own, *others = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (path, *authorities))
             found = [_described(path.name, each, [*own, *chain(*others)]) for each in own]
     except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
-        # Each part is only decoded, and checked, when it is used.
-        raise StartupError(
-            f"{path} holds no certificate that can be read: {error}", code="certificate_unusable"
-        ) from None
+        # Fields are parsed lazily, so accessing them can raise too.
+        raise StartupError(f"{path} contains no readable certificate: {error}", code="certificate_unusable") from None
     return found if found[0].of == "CA" else found[:1]
 
 
@@ -128,7 +130,7 @@ def _described(file: str, found: x509.Certificate, known: Sequence[x509.Certific
 
 
 def _chain_of(found: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-    """Return a certificate and the known CAs above it. If a CA was renewed, take the one that ends last."""
+    """Return a certificate followed by its known issuers. For a renewed CA, use the one that expires last."""
     path = [found]
     while path[-1].issuer != path[-1].subject:
         issuers = [each for each in known if each not in path and _has_signed(each, path[-1])]
@@ -155,7 +157,7 @@ def _name(name: x509.Name) -> str:
 
 
 def _write(directory: Path, name: str, issued: Issued) -> None:
-    """Write a certificate and its key. The key is never readable for others, not even for a moment."""
+    """Write a certificate and its key. The key file is private from the moment it is created."""
     for ending, data, mode in (("key", issued.key, 0o600), ("pem", issued.certificate, 0o644)):
         path = directory / f"{name}.{ending}"
         new = directory / f"{name}.{ending}.new"
@@ -173,14 +175,14 @@ def _authority(directory: Path) -> Issued:
         return Issued((directory / "ca.pem").read_bytes(), (directory / "ca.key").read_bytes())
     except OSError as error:
         raise StartupError(
-            f"there is no CA in {directory} ({error.strerror}: {error.filename}): make one with `kvstore certs init`, "
-            "or name its directory with --certs",
+            f"there is no CA in {directory} ({error.strerror}: {error.filename}): create one with `kvstore certs "
+            "init`, or pass its directory with --certs",
             code="certificate_unusable",
         ) from None
 
 
 def _is_own_or_unreadable(path: Path) -> bool:
-    """Return whether `certs init` may write this file of CAs again. A damaged file is repaired in that way."""
+    """Return whether the CA file was created by `certs init`, or is damaged and can be repaired by overwriting it."""
     try:
         return read_certificate(path).name.startswith(OWN_CA)
     except StartupError:
@@ -188,12 +190,12 @@ def _is_own_or_unreadable(path: Path) -> bool:
 
 
 def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
-    """Make or renew a certificate, and say which files it has. Returns the addresses in it.
+    """Create or renew a certificate, print its file names, and return its addresses.
 
-    Raises `StartupError` and `click.UsageError`.
+    Raises `StartupError` or `click.UsageError`.
     """
     if not is_node_name(name) or name == _CA:
-        raise click.UsageError(f"{name!r} cannot be the name: use 1 to 64 letters, digits, '.', '_', '-', but not ca")
+        raise click.UsageError(f"invalid name {name!r}: use 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved")
     for address in addresses:
         try:
             check_address(f"[{address}]:1" if ":" in address else f"{address}:1")
@@ -203,7 +205,7 @@ def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], day
     ca_until = read_certificate(directory / "ca.pem").valid_until
     if ca_until < datetime.now(UTC):
         raise StartupError(
-            f"the CA in {directory} has expired on {ca_until:%Y-%m-%d}, and so has all that it signed: {_RENEW_CA}",
+            f"the CA in {directory} expired on {ca_until:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA}",
             code="certificate_expired",
         )
     path, now = directory / f"{name}.pem", datetime.now(UTC)
@@ -211,12 +213,12 @@ def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], day
         old = read_certificate(path)
         if old.of != kind:
             raise StartupError(
-                f"{path} is the certificate of a {old.of}: choose another name for this {kind}; nothing was changed",
+                f"{path} is a {old.of} certificate: choose another name for this {kind}; nothing was changed",
                 code="certificate_mismatch",
             )
         addresses = addresses or tuple(each for each in old.addresses if each not in _given_anyway(old))
         if timedelta(0) < old.made + _SECOND - now < timedelta(minutes=1):
-            now = old.made + _SECOND  # times have whole seconds, and `revoke --older` must tell the two apart
+            now = old.made + _SECOND  # `revoke --older` needs distinct issue times, which are in whole seconds
     try:
         issued = issue(
             authority, name, None if kind == "client" else addresses, days, is_server=kind == "server", now=now
@@ -228,12 +230,16 @@ def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], day
     where = f", for {', '.join(addresses)}" if addresses else ""
     say(f"{path} and {name}.key: valid until {min(until, ca_until):%Y-%m-%d}{where}")
     if ca_until < until:
-        say(f"it ends early, together with the CA: {_RENEW_CA}. Then it is valid until {until:%Y-%m-%d}", err=True)
+        say(
+            f"the CA expires before this certificate: {_RENEW_CA}. The certificate will then be valid until "
+            f"{until:%Y-%m-%d}",
+            err=True,
+        )
     return addresses
 
 
 def _given_anyway(certificate: Certificate) -> tuple[str, ...]:
-    """Return the addresses that a certificate has without any --address."""
+    """Return the addresses that a certificate includes regardless of --address."""
     return (certificate.name, *(COMMON_NAMES if certificate.of == "node" else ()))
 
 
@@ -270,14 +276,14 @@ def init(days: int, directory: str) -> None:
     key = path / "ca.key"
     if not key.exists() and (path / "ca.pem").exists():
         raise StartupError(
-            f"{path}/ca.pem is there, but not its key: put ca.key back to renew this CA, or choose an empty directory "
-            "for a new one; nothing was changed",
+            f"{path}/ca.pem exists, but its key is missing: restore ca.key to renew this CA, or choose an empty "
+            "directory for a new one; nothing was changed",
             code="certificate_unusable",
         )
     if (path / "ca.pem").exists() and not _is_own_or_unreadable(path / "ca.pem"):
         raise StartupError(
-            f"{path}/ca.pem was not made by this command, which would replace it by another CA: renew it where it was "
-            "issued, or choose an empty directory for a new one; nothing was changed",
+            f"{path}/ca.pem was not created by this command: renew it where it was issued, or choose an empty "
+            "directory for a new CA; nothing was changed",
             code="certificate_unusable",
         )
     try:
@@ -286,8 +292,8 @@ def init(days: int, directory: str) -> None:
         raise StartupError(f"{key} cannot be used: {error}", code="certificate_unusable") from None
     _write(path, _CA, authority)
     say(f"{path}/ca.pem: copy it to every node and client")
-    say(f"{path}/ca.key: keep it here, and a copy in a safe place. Anyone who gets it can make certificates")
-    say("next, make a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
+    say(f"{path}/ca.key: keep it here, with a backup in a safe place. Anyone who has it can issue certificates")
+    say("next, create a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
 
 
 @certs.command()
@@ -307,8 +313,8 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
     if not _make(Path(directory), name, "node", addresses, days):
         say("without --address, only clients on the same machine accept this node", err=True)
     say(
-        f"next, copy {name}.pem, {name}.key and ca.pem to the machine of {name}, and start it with --certs DIR. If it "
-        "runs already, it takes up the new files by itself",
+        f"next, copy {name}.pem, {name}.key and ca.pem to the machine that runs {name}, and start the node with "
+        "--certs DIR. A running node reloads the files automatically",
         err=True,
     )
 
@@ -324,7 +330,7 @@ def client(name: str, days: int, directory: str) -> None:
       kvstore certs client shop
     """
     _make(Path(directory), name, "client", (), days)
-    say(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set its cluster:", err=True)
+    say(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set the cluster URL:", err=True)
     say(f"export KVSTORE_URL='kvstore://HOST:PORT?ca={directory}/ca.pem&certificate={directory}/{name}.pem'", err=True)
 
 
@@ -343,7 +349,7 @@ def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> 
     impersonate one.
     """
     if not _make(Path(directory), name, "server", addresses, days):
-        say(f"without --address, only clients that dial the host {name} accept this server", err=True)
+        say(f"without --address, only clients that connect to the host {name} accept this server", err=True)
     say(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
 
 
@@ -356,7 +362,7 @@ def show(directory: str, output: str) -> None:
     \b
       kvstore certs show --certs /etc/kvstore/certs
 
-    If a CA in the chain expires before the certificate, the column `ends with` names that CA.
+    If a CA in the chain expires before the certificate, the column `limited by` names that CA.
     """
     now = datetime.now(UTC)
     paths = sorted(Path(directory).glob("*.pem"))
@@ -409,9 +415,9 @@ def revoke(
     """
     if undo:
         if older:
-            raise click.UsageError("give either --older or --undo")
+            raise click.UsageError("--older and --undo are mutually exclusive")
         connection.call(lambda client: client.certificates_revoke(name, 0))
-        print_result(output, {"name": name, "before": None}, f"no certificate of {name} is revoked any more")
+        print_result(output, {"name": name, "before": None}, f"all revocations for {name} were undone")
         return
     path = Path(directory) / f"{name}.pem"
     next_second = before = datetime.now(UTC).replace(microsecond=0) + _SECOND
@@ -419,35 +425,36 @@ def revoke(
         newest = read_certificate(path)
         if newest.name != name or newest.of not in ("node", "client"):
             raise Refused(
-                f"{path} is the certificate of the {newest.of} {newest.name!r}. Only those of nodes and clients can be "
-                "revoked, by the name in them: no node accepts that of a server, and a CA is taken out of ca.pem"
+                f"{path} is the certificate of the {newest.of} {newest.name!r}. Only node and client certificates can "
+                "be revoked, using the name they were issued to. Nodes never accept server certificates; to distrust "
+                "a CA, remove it from ca.pem"
             )
         before = newest.made if older else max(before, newest.made + _SECOND)
 
     async def run(client: Client) -> None:
         own = parse_cluster(connection.endpoints).certificate
         if own and (mine := read_certificate(Path(own))).name == name and mine.made < before:
-            raise Refused(f"{own} is the certificate with which you ask: renew it, and use --older")
+            raise Refused(f"{own} is the certificate that this command is using: renew it first, and use --older")
         status = await client.status()
         for member in status.members:
             if member.name == name and not force and not await _shows_newer(member.client_address, before):
                 raise Refused(
-                    f"{name} is a member, and may still use such a certificate. If it is lost, run `kvstore member "
-                    f"remove {name}` first. Otherwise give it a new certificate, and use --older"
+                    f"{name} is a member and may still be using one of these certificates. If the node is lost, run "
+                    f"`kvstore member remove {name}` first. Otherwise renew its certificate, and use --older"
                 )
         await client.certificates_revoke(name, int(before.timestamp()))
 
     connection.call(run)
-    if not older:  # a certificate that is made in this very second would be revoked too
+    if not older:  # wait, because a certificate issued within this second would be revoked too
         time.sleep(max(0.0, next_second.timestamp() - time.time()))
-    text = f"all certificates of {name} that were made before {before:%Y-%m-%d %H:%M:%S} UTC are revoked"
-    if not path.exists():  # any name is accepted, also one with a typing error
-        text += f". There is no {path}, so check the name: `kvstore certs show` lists those that are known here"
+    text = f"revoked all certificates for {name} issued before {before:%Y-%m-%d %H:%M:%S} UTC"
+    if not path.exists():  # the cluster accepts any name, including a mistyped one
+        text += f". There is no {path}, so check the name against `kvstore certs show`"
     print_result(output, {"name": name, "before": before.isoformat()}, text)
 
 
 async def _shows_newer(address: str, before: datetime) -> bool:
-    """Return whether a node can be reached, and shows a certificate that was not made before this time."""
+    """Return whether a node is reachable and presents a certificate issued at or after `cutoff`."""
     try:
         pem = await asyncio.to_thread(ssl.get_server_certificate, split_address(address), timeout=HANDSHAKE_S)
         return _described("", x509.load_pem_x509_certificate(pem.encode()), ()).made >= before
@@ -469,7 +476,7 @@ def revoked(output: str, connection: Connection) -> None:
     if output == "json":
         print_json([{"name": name, "before": before.isoformat()} for name, before in times.items()])
     else:
-        print_table(("name", "made before"), [(name, f"{at:%Y-%m-%d %H:%M:%S} UTC") for name, at in times.items()])
+        print_table(("name", "issued before"), [(name, f"{at:%Y-%m-%d %H:%M:%S} UTC") for name, at in times.items()])
 
 
 COMMANDS: tuple[click.Command, ...] = (certs,)

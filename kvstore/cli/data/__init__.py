@@ -1,1 +1,1 @@
-"""The commands that read and write data: records, history, leases and locks. Begin with `records.py`."""
+"""The commands that read and write data: records, history, leases and locks. Start with `records.py`."""

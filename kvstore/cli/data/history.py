@@ -1,4 +1,4 @@
-"""`watch` and `compact`: the changes of the store, and how long they are kept."""
+"""The `watch` and `compact` commands."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def watch(
     for --timeout seconds, it exits with code 3. With --output json, each change is one line of JSON.
     """
     if no_puts and no_deletes:
-        raise click.UsageError("with both --no-puts and --no-deletes there is nothing to watch")
+        raise click.UsageError("--no-puts and --no-deletes together leave nothing to watch")
     start, stop = bounds(key, end, prefix, encoding)
 
     async def follow(client: Client) -> None:
@@ -85,7 +85,7 @@ def watch(
             start, stop, from_revision=from_revision, future=future, prev=prev, puts=not no_puts, deletes=not no_deletes
         ) as events:
             if sys.stderr.isatty():
-                say(f"watching from revision {events.next_revision}; Ctrl-C ends it", err=True)
+                say(f"watching from revision {events.next_revision}; press Ctrl-C to stop", err=True)
             async for event in events:
                 if output == "table":
                     _say_event(event, encoding)
@@ -119,22 +119,22 @@ def compact(revision: int | None, output: str, connection: Connection) -> None:
     async def forget(client: Client) -> int:
         return (await client.compact(revision)).revision if revision else await forget_history(client)
 
-    with progress("compacting, as soon as the follower of backups has these revisions"):
+    with progress("compacting (waits for any continuous backup to catch up)"):
         forgotten = connection.call(forget)
     print_result(output, {"compacted_revision": forgotten}, f"compacted up to revision {forgotten}")
 
 
 async def forget_history(client: Client) -> int:
-    """Forget all history, and return the revision up to which it is forgotten."""
+    """Discard all history, and return the compacted revision."""
     revision = 0
-    # A part of the history is deleted as a whole. If others write at the same time, the first request only ends the
-    # part that was being written, and the second one deletes it.
+    # History is deleted one whole epoch at a time. With concurrent writers, the first request only closes the current
+    # epoch, and the second deletes it.
     for _ in range(2):
         revision = (await client.range(prefix=b"", limit=1, keys_only=True)).revision
         try:
             await client.compact(revision)
         except Refused as refusal:
-            if refusal.code != "revision_compacted":  # this code means that nothing was written since
+            if refusal.code != "revision_compacted":  # means that nothing was written since the last compaction
                 raise
     return revision
 

@@ -1,4 +1,4 @@
-"""`kvstore lease …`: leases, and the records under them."""
+"""The `kvstore lease` commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def group() -> None:
     """Manage leases, whose records are deleted when they expire.
 
     \b
-      kvstore lease grant 60 --id 7          lease 7 lives for a minute
+      kvstore lease grant 60 --id 7          lease 7 expires in a minute
       kvstore put session/ab12 user/1 --lease 7
       kvstore lease keep-alive 7             renew it until you press Ctrl-C
 
@@ -36,7 +36,7 @@ def group() -> None:
 @output_option
 @connection_options
 def grant(seconds: float, lease: int | None, output: str, connection: Connection) -> None:
-    """Grant a lease that lives for SECONDS, and print its id.
+    """Grant a lease that expires after SECONDS, and print its id.
 
     \b
       kvstore lease grant 60
@@ -45,7 +45,7 @@ def grant(seconds: float, lease: int | None, output: str, connection: Connection
     If a lease with this id already exists, the exit code is 1. To renew a lease, use `kvstore lease keep-alive`.
     """
     granted = connection.call(lambda client: client.grant_lease(seconds, lease=lease or 0))
-    text = f"lease {granted.lease} lives {granted.ttl_ms / 1000:g} s"
+    text = f"lease {granted.lease} granted for {granted.ttl_ms / 1000:g} s"
     print_result(output, {"lease": granted.lease, "ttl_ms": granted.ttl_ms}, text)
 
 
@@ -82,11 +82,11 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
 
     async def keep(client: Client) -> None:
         async for kept in kept_alive(client, lease):
-            text = f"{time.strftime('%H:%M:%S')}  lease {lease} lives another {kept.ttl_ms / 1000:g} s"
+            text = f"{time.strftime('%H:%M:%S')}  lease {lease} renewed for {kept.ttl_ms / 1000:g} s"
             print_result(output, {"lease": kept.lease, "ttl_ms": kept.ttl_ms}, text)
             if once:
                 return
-            check_output(needs_reader=True, advice="It does not keep the lease alive any longer.")
+            check_output(needs_reader=True, advice="The lease is no longer being renewed.")
 
     connection.call(keep)
 

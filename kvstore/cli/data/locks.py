@@ -1,12 +1,11 @@
-"""`kvstore lock`: runs a command while holding a lock.
+"""The `kvstore lock` command, which runs a child process while holding a lock.
 
-The command ends with this process. After SIGTERM, SIGHUP or Ctrl-C, this process ends the command, waits for it,
-and then releases the lock. If this process is killed, Linux also kills the command. (On other systems the command
-continues, without the lock.)
+On SIGTERM, SIGHUP or Ctrl-C, this process terminates the child and waits for it before releasing the lock. If this
+process is killed, Linux kills the child too, unless it is set-user-ID. On other systems, the child keeps running
+without the lock.
 
-There are limits. Processes that the command has started in the background, or in a process group of their own, are not
-ended. If this process is killed, a command that runs with other rights (set-user-ID) continues. And nothing is ended
-while this process is stopped (SIGSTOP), as with every holder of a lock that is paused.
+Processes that the child starts in the background or in their own process group are not terminated. As with any paused
+lock holder, nothing can be terminated while this process is stopped (SIGSTOP).
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from kvstore.client.coordination.lock import LOCK_TTL_S, lock_prefix
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.keys import key_parts
 
-# How long a command may take to end after a signal, before it is killed.
+# How long the child may take to exit after a signal before it is killed.
 _END_S = 10.0
 # From <linux/prctl.h>.
 _PR_SET_PDEATHSIG = 1
@@ -50,7 +49,7 @@ _PR_SET_PDEATHSIG = 1
     "--wait",
     type=Number(0.0),
     metavar="SECONDS",
-    help="Give up after this long. 0: only try once. Without it, wait until the lock is free.",
+    help="Give up after this long, or after one attempt if 0. By default, wait until the lock is free.",
 )
 @connection_options
 def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, connection: Connection) -> int:
@@ -99,15 +98,14 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
 
 
 class _Ending:
-    """Handles SIGTERM and SIGHUP, which end this process and its command. A signal that was ignored from the start
-    stays ignored (nohup)."""
+    """Forwards SIGTERM and SIGHUP to the child. Signals ignored at startup, as under nohup, stay ignored."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.asked: asyncio.Future[int] = loop.create_future()
-        """The first signal that came."""
+        """Resolves to the first signal received."""
         self.cancels = asyncio.current_task()
-        """The task to cancel if a signal comes before the command runs."""
+        """The task to cancel if a signal arrives before the lock is acquired."""
         self.process: asyncio.subprocess.Process | None = None
         for number in (signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
@@ -119,26 +117,26 @@ class _Ending:
             self.asked.set_result(number)
         if self.process is not None:
             _send(self.process, number)
-        # Only once, because the cancelled task still has to give up its place in line.
+        # Cancel only once, because the task still has to leave the lock's queue.
         elif self.cancels is not None and is_first:
             self.cancels.cancel()
 
 
 async def _run(command: tuple[str, ...], environment: dict[str, str], lost: asyncio.Event, ending: _Ending) -> int:
-    """Run the command until it ends, and return its exit code. The command has ended when this returns or raises."""
+    """Run the command and return its exit code. The child has always exited when this returns or raises."""
     try:
         process = await asyncio.create_subprocess_exec(*command, env=environment, preexec_fn=_ends_with_parent())
     except OSError as error:
         raise click.ClickException(f"cannot run {command[0]}: {error}") from error
     ending.process = process
-    if ending.asked.done():  # the signal came before there was a process
+    if ending.asked.done():  # the signal arrived before the child existed
         _send(process, ending.asked.result())
     ended, loss = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost.wait())
     ends: tuple[asyncio.Future[Any], ...] = (ended, loss, ending.asked)
     try:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if not ended.done() and not ending.asked.done():
-            raise Unavailable("the lock was lost while the command ran, so the command was ended", code="lock_lost")
+            raise Unavailable("the lock was lost, so the command was terminated", code="lock_lost")
     finally:
         loss.cancel()
         if not ending.asked.done():
@@ -151,7 +149,7 @@ async def _run(command: tuple[str, ...], environment: dict[str, str], lost: asyn
 
 def _send(process: asyncio.subprocess.Process, number: int) -> None:
     if process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):  # it has just ended
+        with contextlib.suppress(ProcessLookupError):  # it has just exited
             process.send_signal(number)
 
 
@@ -165,17 +163,15 @@ async def _ended_or_killed(process: asyncio.subprocess.Process) -> None:
 
 
 def _ends_with_parent() -> Callable[[], None] | None:
-    """Return a function for a new process to call before it becomes the command. It asks the system to kill the process
-    when this one has ended. Returns None if the system cannot do that."""
+    """Return a `preexec_fn` that has the kernel kill the child when this process dies, or None if unsupported."""
     if sys.platform != "linux":
         return None
-    # Looked up here, because nothing may be imported between fork and exec, and no lock may be waited for: another
-    # thread may have held it.
+    # Resolve `prctl` now. Importing or locking between fork and exec can deadlock if another thread held the lock.
     prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
 
     def ask() -> None:
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-        if os.getppid() != parent:  # this process ended before the system was asked
+        if os.getppid() != parent:  # the parent died before `prctl` took effect
             os.kill(os.getpid(), signal.SIGKILL)
 
     return ask

@@ -1,5 +1,4 @@
-"""`get`, `put`, `add`, `del`, `range` and `txn`: the commands that read and write data. Each is one call of the
-client."""
+"""The `get`, `put`, `add`, `del`, `range` and `txn` commands."""
 
 from __future__ import annotations
 
@@ -132,7 +131,7 @@ def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output
       printf %s "$VALUE" | kvstore put -- "$KEY" -
     """
     if ttl and lease:
-        raise click.UsageError("give --ttl or --lease, not both")
+        raise click.UsageError("--ttl and --lease are mutually exclusive")
     name = to_key(key, encoding)
     data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
     result = connection.call(lambda client: client.put(name, data, ttl=ttl, lease=lease))
@@ -200,11 +199,11 @@ def delete(
 
 
 async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model.DeleteResult:
-    """Delete a range page by page. Returns how many records were deleted.
+    """Delete a range page by page, and return the combined result.
 
-    A page fits into one result, so one request may delete it. Keys that others write meanwhile are also deleted if they
-    come after the current page. If it fails after the first page, it raises `OutcomeUnknown`: the other errors would
-    say that nothing has changed.
+    Each page is small enough to delete in one request. Concurrently written keys are deleted too if they sort after the
+    current page. A failure after the first page raises `OutcomeUnknown`, because other errors would imply that nothing
+    changed.
     """
     deleted = 0
     while True:
@@ -218,8 +217,8 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
             if not deleted:
                 raise
             raise OutcomeUnknown(
-                f"at least {deleted:,} records are deleted, and others may be left. Run the command again for the "
-                f"rest. It has stopped at this error: [{error.code}] {error.message}"
+                f"at least {deleted:,} records were deleted, but some may remain. Run the command again to delete the "
+                f"rest. It failed with: [{error.code}] {error.message}"
             ) from error
         deleted += result.deleted
         if not page.more:
@@ -300,9 +299,9 @@ def range_(
 
 
 def _rest(first: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
-    """Return the bounds of the rest of a range, after a page that ended at `after`. Raises `click.UsageError`."""
+    """Return the bounds of the range that remains after a page ending at `after`. Raises `click.UsageError`."""
     if stop is None:
-        raise click.UsageError("--after continues a range, but KEY alone is one key: also give END or --prefix")
+        raise click.UsageError("--after needs a range rather than a single key: pass END or --prefix")
     if reverse:
         return first, max(first, min(after, stop) if stop else after)
     following = max(first, key_after(after))
@@ -331,14 +330,13 @@ def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> N
 
 
 def bounds(key: str | None, end: str | None, prefix: bool, encoding: str) -> tuple[bytes, bytes | None]:
-    """Return the range for KEY, END and --prefix, which mean the same in every command: (start, end), as `Client.range`
-    takes them."""
+    """Convert KEY, END and --prefix to `(start, end)` for `Client.range`."""
     if key is None:
         return b"", b""
     first = to_key(key, encoding)
     if prefix:
         if end is not None:
-            raise click.UsageError("give END or --prefix, not both")
+            raise click.UsageError("END and --prefix are mutually exclusive")
         return first, model.prefix_end(first)
     return first, None if end is None else to_key(end, encoding)
 

@@ -1,4 +1,4 @@
-"""Transactions as JSON: parses the input of `kvstore txn`, and prints the result."""
+"""JSON input parsing and result formatting for `kvstore txn`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ A condition has these fields:
 
 Keys and values are strings, or {"base64": "…"} for other bytes. A key that is a tuple is a list: ["order", 7].
 A UUID in such a list is {"uuid": "…"}.
-Without "end", "start" is one key. An "end" of "" means: no upper bound. "ttl" is in seconds.
+Without "end", "start" is one key. An "end" of "" means no upper bound. "ttl" is in seconds.
 """
 
 
@@ -64,7 +64,7 @@ class Base64(Struct, forbid_unknown_fields=True):
 
 
 class _Part(Struct, forbid_unknown_fields=True):
-    """A part of a tuple for which JSON has no type."""
+    """A tuple element of a type that JSON lacks."""
 
     base64: str | None = None
     uuid: UUID | None = None
@@ -158,7 +158,7 @@ _TARGETS = {target.name.lower(): target for target in model.Target}
 
 
 def parse(text: bytes) -> model.Txn:
-    """Return the transaction in a JSON text. Raises `click.UsageError`, which says where the text is wrong."""
+    """Parse a transaction from JSON. Raises `click.UsageError` if it is invalid."""
     try:
         given = msgspec.json.decode(text, type=_Txn)
         json.loads(text, object_pairs_hook=_check_names)
@@ -168,9 +168,9 @@ def parse(text: bytes) -> model.Txn:
 
 
 def _check_names(members: list[tuple[str, object]]) -> None:
-    """Refuse an object that has a name twice. Otherwise a second "compare" would silently replace the first."""
+    """Reject duplicate fields, because a second "compare" would silently replace the first."""
     if len(dict(members)) < len(members):
-        raise msgspec.DecodeError("an object has the same name twice")
+        raise msgspec.DecodeError("duplicate field in an object")
 
 
 def _txn(given: _Txn) -> model.Txn:
@@ -185,7 +185,7 @@ def _operation(given: _Operation) -> model.Operation:
     named = {field: value for field, value in asdict(given).items() if value is not None}
     if len(named) != 1:
         what = " and ".join(named) or "nothing"
-        raise click.UsageError(f"an operation is one of put, delete, range, add, append and txn; here it is {what}")
+        raise click.UsageError(f"expected exactly one of put, delete, range, add, append or txn; got {what}")
     ((name, fields),) = named.items()
     if isinstance(fields, _Txn):
         return _txn(fields)
@@ -198,9 +198,9 @@ def _operation(given: _Operation) -> model.Operation:
 def _compare(given: _Compare) -> model.Compare:
     target, relation = _TARGETS.get(given.target), _RELATIONS.get(given.relation)
     if target is None:
-        raise click.UsageError(f"there is no target {given.target!r}; use one of {', '.join(_TARGETS)}")
+        raise click.UsageError(f"unknown target {given.target!r}; use one of {', '.join(_TARGETS)}")
     if relation is None:
-        raise click.UsageError(f"there is no relation {given.relation!r}; use one of {' '.join(_RELATIONS)}")
+        raise click.UsageError(f"unknown relation {given.relation!r}; use one of {' '.join(_RELATIONS)}")
     return model.Compare(_bytes(given.key), target, relation, _bytes(given.operand), _bytes(given.end))
 
 
@@ -230,7 +230,7 @@ def result_json(result: model.OperationResult, encoding: str) -> dict[str, Any]:
 
 
 def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> list[str]:
-    """Return the results of a transaction as text for people, one line for each operation."""
+    """Format a transaction's results as human-readable lines."""
     lines = []
     for part in result.results:
         if isinstance(part, model.TxnResult):

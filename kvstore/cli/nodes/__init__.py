@@ -1,1 +1,1 @@
-"""The commands that run nodes: `serve`, `join` and `dev`. Begin with `commands.py`."""
+"""The commands that run nodes: `serve`, `join` and `dev`. Start with `commands.py`."""

@@ -16,7 +16,7 @@ from kvstore.state import machine
 from tests.campaigns.simulation.faults.mutants import Patches
 from tests.cluster.programs import small_limits
 
-_SEE = "before, self._newest ="
+_SEE = "previous, self._newest ="
 
 
 def _no_proof(patches: Patches) -> None:
@@ -31,10 +31,12 @@ PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     "waiting": lambda patches: patches.replace(BackupFollowers, "hold_back", lambda followers, revision: False),
     # A restore ignores what was taken away after its moment.
     "removals": lambda patches: patches.rewrite(
-        RestoredAccess, "see", (_SEE, f"if self._newest and not is_early(None):\n        return\n    {_SEE}")
+        RestoredAccess,
+        "observe",
+        (_SEE, f"if self._newest and not predates_restore(None):\n        return\n    {_SEE}"),
     ),
     # Restored leases belong to no access key.
-    "owners": lambda patches: patches.rewrite(Restoring, "leases", ("remaining_ms, lease.owner)", "remaining_ms)")),
+    "owners": lambda patches: patches.rewrite(Restoring, "add_leases", ("remaining_ms, lease.owner)", "remaining_ms)")),
 }
 
 if __name__ == "__main__":
