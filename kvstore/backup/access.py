@@ -44,135 +44,148 @@ class RestoredAccess:
     """Computes the keys to restore. Call `observe` with every snapshot from the base to the end of the backup."""
 
     def __init__(self) -> None:
-        self._at_moment: dict[str, AccessKey] = {}
-        self._kept: dict[str, AccessKey] = {}
+        self._at_restore_point: dict[str, AccessKey] = {}
+        self._restored: dict[str, AccessKey] = {}
         self._newest: dict[str, AccessKey] = {}
-        self._is_past: set[str] = set()  # keys that changed after the restore point
-        self._left_ms: dict[AccessSecret, int] = {}  # measured when the secret was first seen
-        self._hashes: set[bytes] = set()
-        self._was_closed = False
-        self._revoked_at_moment: dict[str, int] = {}
+        self._changed_later: set[str] = set()  # keys that changed after the restore point
+        self._overlap_remaining_ms: dict[AccessSecret, int] = {}  # measured when the secret was first seen
+        self._seen_hashes: set[bytes] = set()
+        self._had_keys = False
+        self._revoked_at_restore_point: dict[str, int] = {}
         self.revoked: dict[str, int] = {}
 
-    def see(self, saved: SavedAccess, log_time_ms: int, is_early: Callable[[str | None], bool]) -> None:
+    def observe(self, saved: SavedAccess, log_time_ms: int, predates_restore: Callable[[str | None], bool]) -> None:
         """Process the next snapshot.
 
         `predates_restore(name)` returns whether the key's last change is known to be no later than the restore point.
         With None, it answers for the whole snapshot.
         """
-        before, self._newest = self._newest, {key.name: key for key in saved.keys}
-        self._was_closed |= bool(saved.keys)
-        for name in before.keys() | self._newest.keys():
-            key, kept = self._newest.get(name), self._kept.get(name)
-            if key == before.get(name):
+        previous, self._newest = self._newest, {key.name: key for key in saved.keys}
+        self._had_keys |= bool(saved.keys)
+        for name in previous.keys() | self._newest.keys():
+            key, restored = self._newest.get(name), self._restored.get(name)
+            if key == previous.get(name):
                 continue
-            if name in self._is_past or not is_early(name if key else None):
-                self._is_past.add(name)
-                is_same_key = key and kept and key.number == kept.number
-                _set(self._kept, name, self._after(kept, before[name], key) if key and kept and is_same_key else None)
+            if name in self._changed_later or not predates_restore(name if key else None):
+                self._changed_later.add(name)
+                is_same_key = key and restored and key.number == restored.number
+                _set_or_remove(
+                    self._restored,
+                    name,
+                    self._apply_change(restored, previous[name], key) if key and restored and is_same_key else None,
+                )
             else:
-                _set(self._kept, name, key)
-                _set(self._at_moment, name, key)
+                _set_or_remove(self._restored, name, key)
+                _set_or_remove(self._at_restore_point, name, key)
             for secret in key.secrets if key else ():
-                self._left_ms.setdefault(secret, max(0, secret.until_ms - log_time_ms))
-                self._hashes.add(secret.sha256)
-        if is_early(None):
-            self.revoked, self._revoked_at_moment = {}, saved.revoked
+                self._overlap_remaining_ms.setdefault(secret, max(0, secret.until_ms - log_time_ms))
+                self._seen_hashes.add(secret.sha256)
+        if predates_restore(None):
+            self.revoked, self._revoked_at_restore_point = {}, saved.revoked
         self.revoked |= {name: max(time_s, self.revoked.get(name, 0)) for name, time_s in saved.revoked.items()}
 
-    def _after(self, kept: AccessKey, before: AccessKey, later: AccessKey) -> AccessKey:
+    def _apply_change(self, restored: AccessKey, before: AccessKey, after: AccessKey) -> AccessKey:
         """Return the restored key, updated for a change of the live key from `before` to `after`."""
         # A disk rollback can revive expired secrets. These have lower numbers, as may the secrets issued after it.
-        held = {secret.sha256: secret.number for secret in kept.secrets}
-        is_in_step = any(secret.sha256 in held for secret in before.secrets)
-        lowest = max(held.values()) if is_in_step else 0
+        numbers_by_hash = {secret.sha256: secret.number for secret in restored.secrets}
+        is_in_sync = any(secret.sha256 in numbers_by_hash for secret in before.secrets)
+        min_number = max(numbers_by_hash.values()) if is_in_sync else 0
         secrets = tuple(
-            one
-            for one in later.secrets
-            if one.sha256 in held or (one.sha256 not in self._hashes and one.number >= lowest)
+            secret
+            for secret in after.secrets
+            if secret.sha256 in numbers_by_hash
+            or (secret.sha256 not in self._seen_hashes and secret.number >= min_number)
         )
-        return replace(_narrowed(kept, later), secrets=secrets or kept.secrets)
+        return replace(_intersect_permissions(restored, after), secrets=secrets or restored.secrets)
 
-    def choose(self, as_at_end: Iterable[str], as_at_moment: Iterable[str]) -> None:
+    def apply_overrides(self, take_keys: Iterable[str], ignore_later: Iterable[str]) -> None:
         """Restore `take_keys` in their latest state, and ignore later changes to the names in `ignore_later`.
 
         Raises `Refused` (`access_key_unknown`).
         """
-        for name in as_at_end:
+        for name in take_keys:
             if name not in self._newest:
-                why = (
+                message = (
                     f"access key {name!r} does not exist at the end of the backup. Later keys: "
-                    f"{', '.join(self.later) or 'none'}"
+                    f"{', '.join(self.later_keys) or 'none'}"
                 )
-                raise Refused(why, code="access_key_unknown")
-            self._kept[name] = self._at_moment[name] = self._newest[name]
-        for name in as_at_moment:
-            if name not in self.changed:
-                why = f"{name!r} has no later change to ignore. Choose from: {', '.join(self.changed) or 'none'}"
-                raise Refused(why, code="access_key_unknown")
-            _set(self._kept, name, self._at_moment.get(name))
-            _set(self.revoked, name, self._revoked_at_moment.get(name))
+                raise Refused(message, code="access_key_unknown")
+            self._restored[name] = self._at_restore_point[name] = self._newest[name]
+        for name in ignore_later:
+            if name not in self.changed_keys:
+                message = (
+                    f"{name!r} has no later change to ignore. Choose from: {', '.join(self.changed_keys) or 'none'}"
+                )
+                raise Refused(message, code="access_key_unknown")
+            _set_or_remove(self._restored, name, self._at_restore_point.get(name))
+            _set_or_remove(self.revoked, name, self._revoked_at_restore_point.get(name))
 
     @property
-    def later(self) -> list[str]:
+    def later_keys(self) -> list[str]:
         """The keys whose later creation or added permissions are omitted from the restore."""
-        return sorted(name for name, key in self._newest.items() if not _covers(self._kept.get(name), key))
+        return sorted(name for name, key in self._newest.items() if not _covers(self._restored.get(name), key))
 
     @property
-    def changed(self) -> dict[str, str]:
+    def changed_keys(self) -> dict[str, str]:
         """The keys and certificates affected by a change after the restore point, with a description of each change."""
-        found: dict[str, list[str]] = {}
-        for name, key in self._at_moment.items():
-            kept = self._kept.get(name)
-            found[name] = ["its key was removed"] * (kept is None)
-            found[name] += ["its key lost rights"] * (kept is not None and not _covers(kept, key))
-            found[name] += ["its key got another secret"] * (kept is not None and kept.secrets != key.secrets)
-        for name, _ in self.revoked.items() - self._revoked_at_moment.items():
-            found.setdefault(name, []).append("its certificates were revoked")
-        return {name: " and ".join(reasons) for name, reasons in sorted(found.items()) if reasons}
+        changes: dict[str, list[str]] = {}
+        for name, key in self._at_restore_point.items():
+            restored = self._restored.get(name)
+            changes[name] = ["its key was removed"] * (restored is None)
+            changes[name] += ["its key lost rights"] * (restored is not None and not _covers(restored, key))
+            changes[name] += ["its key got another secret"] * (restored is not None and restored.secrets != key.secrets)
+        for name, _ in self.revoked.items() - self._revoked_at_restore_point.items():
+            changes.setdefault(name, []).append("its certificates were revoked")
+        return {name: " and ".join(reasons) for name, reasons in sorted(changes.items()) if reasons}
 
     def keys(self, log_time_ms: int) -> tuple[AccessKey, ...]:
         """Return the restored keys, sorted by name, for a store whose log time starts at `log_time_ms`."""
-        if self._was_closed and not self._kept:  # a store without keys would be open to everyone
+        if self._had_keys and not self._restored:  # a store without keys would be open to everyone
             return (AccessKey(ANYBODY, 0, (), (), False),)
 
-        def ending(secret: AccessSecret) -> AccessSecret:
-            return replace(secret, until_ms=min(secret.until_ms, max(1, log_time_ms + self._left_ms[secret])))
+        def cap_expiry(secret: AccessSecret) -> AccessSecret:
+            return replace(
+                secret, until_ms=min(secret.until_ms, max(1, log_time_ms + self._overlap_remaining_ms[secret]))
+            )
 
-        return tuple(replace(key, secrets=tuple(map(ending, key.secrets))) for _, key in sorted(self._kept.items()))
+        return tuple(
+            replace(key, secrets=tuple(map(cap_expiry, key.secrets))) for _, key in sorted(self._restored.items())
+        )
 
 
-def _set(by_name: dict[str, T], name: str, value: T | None) -> None:
+def _set_or_remove(by_name: dict[str, T], name: str, value: T | None) -> None:
     if value is None:
         by_name.pop(name, None)
     else:
         by_name[name] = value
 
 
-def _narrowed(key: AccessKey, later: AccessKey) -> AccessKey:
+def _intersect_permissions(key: AccessKey, other: AccessKey) -> AccessKey:
     """Return a key with only the permissions that both keys have."""
-    if key.admin != later.admin:
-        return later if key.admin else key
-    append = _common(key.append, later.write + later.append) + _common(later.append, key.write + key.append)
-    retentions = [one.retention_ms for one in (key, later) if one.append] or [key.retention_ms]
+    if key.admin != other.admin:
+        return other if key.admin else key
+    append = _intersect_prefixes(key.append, other.write + other.append) + _intersect_prefixes(
+        other.append, key.write + key.append
+    )
+    retentions = [candidate.retention_ms for candidate in (key, other) if candidate.append] or [key.retention_ms]
     return replace(
         key,
-        read=_common(key.read, later.read),
-        write=_common(key.write, later.write),
+        read=_intersect_prefixes(key.read, other.read),
+        write=_intersect_prefixes(key.write, other.write),
         append=tuple(dict.fromkeys(append)),
         retention_ms=min(retentions) and max(retentions),  # 0 forbids leases, so it is the strictest value
     )
 
 
-def _common(prefixes: tuple[bytes, ...], others: tuple[bytes, ...]) -> tuple[bytes, ...]:
+def _intersect_prefixes(prefixes: tuple[bytes, ...], others: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Return prefixes that cover exactly the records covered by both arguments."""
-    whole = tuple(prefix for prefix in prefixes if prefix.startswith(others))
-    return whole + tuple(other for other in others if other.startswith(prefixes) and not other.startswith(whole))
+    covered = tuple(prefix for prefix in prefixes if prefix.startswith(others))
+    return covered + tuple(other for other in others if other.startswith(prefixes) and not other.startswith(covered))
 
 
-def _covers(kept: AccessKey | None, key: AccessKey) -> bool:
+def _covers(restored: AccessKey | None, key: AccessKey) -> bool:
     """Return whether `restored` is the same access key as `key` and has all of its permissions."""
-    if kept is None or kept.number != key.number:
+    if restored is None or restored.number != key.number:
         return False
-    common = _narrowed(key, kept)
-    return kept.admin or replace(common, secrets=key.secrets) == key
+    common = _intersect_permissions(key, restored)
+    return restored.admin or replace(common, secrets=key.secrets) == key

@@ -33,10 +33,10 @@ class WriteKey:
     @classmethod
     def parse(cls, text: str) -> WriteKey:
         """Parse `RECIPIENT:SECRET`. Raises `StartupError`, without revealing the secret in its message."""
-        if (found := re.fullmatch(r"(age1[0-9a-z]+):([0-9a-f]{64})", text)) is None:
-            why = "malformed write key: use the complete output of `kvstore backup --print-write-key age.key`"
-            raise StartupError(why, code="key_unusable")
-        return cls(found[1], found[2])
+        if (match := re.fullmatch(r"(age1[0-9a-z]+):([0-9a-f]{64})", text)) is None:
+            message = "malformed write key: use the complete output of `kvstore backup --print-write-key age.key`"
+            raise StartupError(message, code="key_unusable")
+        return cls(match[1], match[2])
 
 
 def sign(keys: Sequence[WriteKey], *message: str | bytes) -> bytes:
@@ -48,10 +48,10 @@ def sign(keys: Sequence[WriteKey], *message: str | bytes) -> bytes:
 def is_signed(trusted: Sequence[WriteKey], signatures: bytes, *message: str | bytes) -> bool:
     """Return whether a trusted key signed the message. Always true if `trusted` is empty."""
     expected = sign(trusted, *message).split()
-    return not trusted or any(hmac.compare_digest(one, found) for one in expected for found in signatures.split())
+    return not trusted or any(hmac.compare_digest(valid, actual) for valid in expected for actual in signatures.split())
 
 
-def unauthenticated(name: str) -> Refused:
+def unauthenticated_error(name: str) -> Refused:
     return Refused(
         f"{name} is not signed with your key: it may be forged, or you may have the wrong key. Try another copy. "
         "Backups from 2.0.0 or earlier, and those taken without keys, are unsigned. If that applies here and nobody "

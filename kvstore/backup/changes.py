@@ -23,7 +23,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, Commit, Renewal
 
 # The leader expires leases once a second, so records that outlive their lease by this much imply a renewal.
-_EXPIRY_LATE_MS = 5_000
+_EXPIRY_GRACE_MS = 5_000
 
 
 class TimedCommit(Struct, array_like=True, frozen=True, gc=False):
@@ -68,7 +68,7 @@ class AccessStep(Struct, array_like=True, frozen=True):
     access: SavedAccess | None
 
 
-def show_time(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     """Format a Unix time in milliseconds in the form accepted by `kvstore restore --at`."""
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -86,7 +86,7 @@ class Replay:
         base_revision: int,
         base: Generator[Commit, None, None],
         steps: Generator[Step, None, None],
-        to_the_end: Callable[[Callable[[str], None]], Iterable[tuple[AccessStep, bool]]],
+        access_steps: Callable[[Callable[[str], None]], Iterable[tuple[AccessStep, bool]]],
         *,
         revision: int | None,
         at_ms: int | None,
@@ -98,16 +98,16 @@ class Replay:
         `access_steps(warn)` yields `(step, is_same_chain)` for every step from the base to the end of the backup.
         """
         self.ancestors = ancestors
-        self._base, self._steps, self._to_the_end = base, steps, to_the_end
-        self._wanted, self._at_ms = revision, at_ms
+        self._base, self._steps, self._access_steps = base, steps, access_steps
+        self._target_revision, self._at_ms = revision, at_ms
         self.revision = base_revision
         self.time_ms = 0
         self.log_time_ms = 0
         self.leapt_ms: int | None = None
         self.warnings: list[str] = []
         """Ways in which the restored state may differ from the actual state at the restore point."""
-        self.as_at_end: Sequence[str] = ()
-        self.as_at_moment: Sequence[str] = ()
+        self.take_keys: Sequence[str] = ()
+        self.ignore_later: Sequence[str] = ()
         """Arguments for `RestoredAccess.apply_overrides`. Set both before calling `access`."""
         self._seen_ms = 0
 
@@ -116,16 +116,16 @@ class Replay:
 
         Raises `Refused`: `backup_damaged`, `backup_time_unclear`.
         """
-        wanted, at_ms, base_revision = self._wanted, self._at_ms, self.revision
+        target, at_ms, base_revision = self._target_revision, self._at_ms, self.revision
         yield from self._base
         last: Step | None = None
         with closing(self._steps):
             for step in self._steps:
-                if last is not None and wanted is None and at_ms is not None and step.since_ms >= at_ms:
+                if last is not None and target is None and at_ms is not None and step.since_ms >= at_ms:
                     break
                 for timed in step.commits:
                     commit = timed.commit
-                    if commit.revision > self.revision and not self._takes(timed):
+                    if commit.revision > self.revision and not self._should_apply(timed):
                         break
                     if commit.revision >= base_revision:
                         self.revision = commit.revision
@@ -136,14 +136,14 @@ class Replay:
                 if step.leapt_ms is not None:
                     self.leapt_ms = step.leapt_ms
                 last, self._seen_ms = step, step.seen_ms
-                if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
+                if step.revision >= target if at_ms is None and target is not None else self._is_final_step(step):
                     break
             assert last is not None, "a base must be followed by at least one step"
         if at_ms is not None or not self.time_ms:
             self.time_ms = last.until_ms if at_ms is None else at_ms
             self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
-        if wanted is not None and self.revision != wanted:
-            raise _gap(self.revision)
+        if target is not None and self.revision != target:
+            raise _gap_error(self.revision)
 
     def access(self, progress: Callable[[int], object] = lambda steps: None) -> RestoredAccess:
         """Return the access keys and revocations to restore, reading the backup to its end. Call after `read`.
@@ -151,23 +151,23 @@ class Replay:
         Raises `Refused`: `backup_damaged`, `access_key_unknown`.
         """
         access, is_first = RestoredAccess(), True
-        for count, (step, is_same_chain) in enumerate(self._to_the_end(self.warnings.append)):
+        for count, (step, is_same_chain) in enumerate(self._access_steps(self.warnings.append)):
             if step.access is not None:
-                is_early = partial(self._is_early, step, is_first) if is_same_chain else lambda name: False
-                access.see(step.access, step.seen_ms - step.lag_ms, is_early)
+                predates = partial(self._predates_restore, step, is_first) if is_same_chain else lambda name: False
+                access.observe(step.access, step.seen_ms - step.lag_ms, predates)
                 is_first = False
             if not count % 1000:
                 progress(count)
-        access.choose(self.as_at_end, self.as_at_moment)
+        access.apply_overrides(self.take_keys, self.ignore_later)
         return access
 
-    def _is_early(self, step: AccessStep, is_first: bool, name: str | None) -> bool:
+    def _predates_restore(self, step: AccessStep, is_first: bool, name: str | None) -> bool:
         """Return whether the step's version of a key is known to have existed at the restore point.
 
         If `name` is None, check the whole snapshot.
         """
         assert step.access is not None
-        if self._wanted is not None and self._at_ms is not None:
+        if self._target_revision is not None and self._at_ms is not None:
             return True
         if name not in step.access.changed_at:
             return is_first or step.seen_ms <= self.time_ms
@@ -176,20 +176,20 @@ class Replay:
             return revision < self.revision
         return log_time_ms + step.lag_ms <= self._at_ms
 
-    def _ends(self, step: Step) -> bool:
-        return self._wanted is None and self._at_ms is not None and step.until_ms >= self._at_ms
+    def _is_final_step(self, step: Step) -> bool:
+        return self._target_revision is None and self._at_ms is not None and step.until_ms >= self._at_ms
 
-    def _takes(self, timed: TimedCommit) -> bool:
+    def _should_apply(self, timed: TimedCommit) -> bool:
         """Return whether the next commit is at or before the restore point."""
         if timed.commit.revision != self.revision + 1:
-            raise _gap(self.revision)
-        if self._wanted is not None:
-            return timed.commit.revision <= self._wanted
+            raise _gap_error(self.revision)
+        if self._target_revision is not None:
+            return timed.commit.revision <= self._target_revision
         assert self._at_ms is not None
         if timed.earliest_ms <= self._at_ms < timed.latest_ms:
             raise Refused(
-                f"revision {timed.commit.revision} was committed between {show_time(timed.earliest_ms)} and "
-                f"{show_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. Use "
+                f"revision {timed.commit.revision} was committed between {format_time(timed.earliest_ms)} and "
+                f"{format_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. Use "
                 f"--revision {self.revision} for the state before it, or choose another time",
                 code="backup_time_unclear",
             )
@@ -199,13 +199,13 @@ class Replay:
         """Return the leases to restore, sorted by id, given the last known renewal of each."""
         leases, unseen = [], 0
         for lease, renewal in sorted(renewals.items()):
-            left_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
-            if renewal is None or left_ms < -_EXPIRY_LATE_MS:
+            remaining_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
+            if renewal is None or remaining_ms < -_EXPIRY_GRACE_MS:
                 # The lease was granted or renewed after one poll and ended before the next.
-                left_ms = max(0, self._seen_ms - self.time_ms)
+                remaining_ms = max(0, self._seen_ms - self.time_ms)
                 unseen += 1
-            ttl_ms = max(LEASE_TTL_MS_MIN, left_ms) if renewal is None else renewal.ttl_ms
-            leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, left_ms)), renewal.owner if renewal else 0))
+            ttl_ms = max(LEASE_TTL_MS_MIN, remaining_ms) if renewal is None else renewal.ttl_ms
+            leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, remaining_ms)), renewal.owner if renewal else 0))
         if unseen:
             self.warnings.append(
                 f"{unseen} leases ended before the backup could record their expiry times. Their records are "
@@ -214,5 +214,5 @@ class Replay:
         return tuple(leases)
 
 
-def _gap(revision: int) -> Refused:
+def _gap_error(revision: int) -> Refused:
     return Refused(f"the changes after revision {revision} are missing; restore an earlier one", code="backup_damaged")

@@ -44,11 +44,11 @@ import msgspec
 from isal import isal_zlib
 from msgspec import Struct
 
-from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated
-from kvstore.backup.changes import AccessStep, Replay, Step, show_time
+from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated_error
+from kvstore.backup.changes import AccessStep, Replay, Step, format_time
 from kvstore.backup.encryption import MAGIC, Identity, decrypting, encrypter, is_encrypted
 from kvstore.backup.format import End, Header, Records, read_backup
-from kvstore.backup.take import new_file, sync_directory_of
+from kvstore.backup.take import atomic_write, sync_parent_directory
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system.env import SystemFiles
@@ -65,9 +65,9 @@ MANIFEST = "MANIFEST"
 SEGMENT_BYTES = 64 * 1024 * 1024
 # Exceeds the largest possible step: all leases (14 MB), all access keys (30 MB) and a page of changes.
 _STEP_BYTES_MAX = 64 * 1024 * 1024
-_FRAME_BYTES = 4 + 32
-_OWN_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
-_PREVIOUS = re.compile(r"previous-[0-9a-f]{8}")
+_FRAME_HEADER_BYTES = 4 + 32
+_BACKUP_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
+_PREVIOUS_DIR = re.compile(r"previous-[0-9a-f]{8}")
 
 
 class Base(Struct):
@@ -133,7 +133,7 @@ class Manifest(Struct):
     label: str = ""
 
 
-class _AnyManifest(Struct):
+class _ManifestVersion(Struct):
     format: int
 
 
@@ -145,7 +145,7 @@ def _segment_name(segment: int) -> str:
     return f"{segment:012d}.log"
 
 
-def _names(chain: Chain) -> set[str]:
+def _required_files(chain: Chain) -> set[str]:
     """Return the names of a chain's base files and the segments that they need."""
     segments = range(chain.bases[0].segment, chain.segment + 1) if chain.bases else ()
     return {*map(_segment_name, segments), *(_base_name(base.segment) for base in chain.bases)}
@@ -172,16 +172,16 @@ def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, boo
     except NotRegularFile:
         raise Refused(f"{path}/{MANIFEST} is a link or a special file. {advice}", code="backup_damaged") from None
     except FileNotFoundError:
-        why = (
+        message = (
             f"{path} has no {MANIFEST}: either the file was lost, or the directory was not created by `kvstore backup "
             f"--follow`. {advice}"
         )
-        raise Refused(why, code="backup_damaged") from None
+        raise Refused(message, code="backup_damaged") from None
     sha256, _, signatures = first_line.partition(b" ")
     try:
         if hashlib.sha256(body).hexdigest().encode() != sha256:
             raise msgspec.DecodeError("checksum mismatch")
-        if msgspec.json.decode(body, type=_AnyManifest).format > FORMAT:
+        if msgspec.json.decode(body, type=_ManifestVersion).format > FORMAT:
             raise Refused(f"{path} was written by a newer version: upgrade kvstore", code="backup_format_newer")
         return msgspec.json.decode(body, type=Manifest), is_signed(trusted, signatures, "manifest", body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -203,35 +203,35 @@ class DirectoryWriter:
         If `is_trusted` is false afterwards, call `quarantine` before any other method.
         """
         self.path = path
-        self._is_closed = False
+        self._is_segment_closed = False
         self.keys, self.recipients = keys, tuple(sorted({key.recipient for key in keys}))
         self._encrypt = encrypter(keys) if keys else bytes
         with ExitStack() as stack:
             try:
                 self.dir_fd = open_real_directory(path)
             except NotADirectoryError:
-                why = (
+                message = (
                     f"a component of {path} is a symbolic link or a file. If you trust it, use {os.path.realpath(path)}"
                 )
-                raise StartupError(why, code="backup_damaged") from None
+                raise StartupError(message, code="backup_damaged") from None
             stack.callback(os.close, self.dir_fd)
             self._opener = partial(regular, dir_fd=self.dir_fd)
-            sync_directory_of(path)
-            found = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
-            found = [name for name in found if not (name.endswith(".part") or _PREVIOUS.fullmatch(name))]
-            if found and MANIFEST not in found:
-                why = f"{path} contains other files ({found[0]}) and no {MANIFEST}: use an empty directory"
-                raise StartupError(why, code="data_dir_not_empty")
+            sync_parent_directory(path)
+            entries = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
+            entries = [name for name in entries if not (name.endswith(".part") or _PREVIOUS_DIR.fullmatch(name))]
+            if entries and MANIFEST not in entries:
+                message = f"{path} contains other files ({entries[0]}) and no {MANIFEST}: use an empty directory"
+                raise StartupError(message, code="data_dir_not_empty")
             if (release := SystemFiles().lock("LOCK", self.dir_fd)) is None:
-                why = f"another `kvstore backup --follow` is using {path}: stop it, or use another directory"
-                raise StartupError(why, code="data_dir_in_use")
+                message = f"another `kvstore backup --follow` is using {path}: stop it, or use another directory"
+                raise StartupError(message, code="data_dir_in_use")
             stack.callback(release)
             self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
             if MANIFEST in os.listdir(self.dir_fd):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
-                why = f"the backups in {path} are encrypted: pass --write-key, or use another directory"
-                raise StartupError(why, code="key_unusable")
+                message = f"the backups in {path} are encrypted: pass --write-key, or use another directory"
+                raise StartupError(message, code="key_unusable")
             if self.is_trusted:
                 self.remove_unused()
             self.close = stack.pop_all().close
@@ -241,7 +241,7 @@ class DirectoryWriter:
         with open(name, "rb", opener=self._opener) as file:
             return hashlib.file_digest(file, "sha256").digest()
 
-    def set_aside(self) -> str:
+    def quarantine(self) -> str:
         """Move existing backups into a subdirectory, reset the manifest, and return the subdirectory's name.
 
         The name is derived from the manifest, which is moved last, so an interrupted move resumes on restart.
@@ -251,9 +251,9 @@ class DirectoryWriter:
             os.mkdir(previous, 0o700, dir_fd=self.dir_fd)
         target = os.open(previous, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.dir_fd)
         try:
-            for name in (*filter(_OWN_FILE.fullmatch, set(os.listdir(self.dir_fd)) - {MANIFEST}), MANIFEST):
+            for name in (*filter(_BACKUP_FILE.fullmatch, set(os.listdir(self.dir_fd)) - {MANIFEST}), MANIFEST):
                 os.rename(name, name, src_dir_fd=self.dir_fd, dst_dir_fd=target)
-            sync_directory_of(MANIFEST, target)
+            sync_parent_directory(MANIFEST, target)
         finally:
             os.close(target)
         self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
@@ -262,16 +262,16 @@ class DirectoryWriter:
     def remove_previous(self, time_ms: int) -> None:
         """Delete directories quarantined before `time_ms`, provided that the current backups go back that far."""
         if any(base.time_ms <= time_ms for chain in self.manifest.chains for base in chain.bases):
-            for name in filter(_PREVIOUS.fullmatch, os.listdir(self.dir_fd)):
-                found = os.lstat(name, dir_fd=self.dir_fd)
-                if stat.S_ISDIR(found.st_mode) and found.st_mtime * 1000 < time_ms:
+            for name in filter(_PREVIOUS_DIR.fullmatch, os.listdir(self.dir_fd)):
+                info = os.lstat(name, dir_fd=self.dir_fd)
+                if stat.S_ISDIR(info.st_mode) and info.st_mtime * 1000 < time_ms:
                     shutil.rmtree(name, dir_fd=self.dir_fd)
 
     @property
     def chain(self) -> Chain:
         return self.manifest.chains[-1]
 
-    def begin_chain(self, after: Fingerprint, time_ms: int, lag_ms: int) -> None:
+    def start_chain(self, after: Fingerprint, time_ms: int, lag_ms: int) -> None:
         """Start a chain for the changes following `after`. Call `start_base` next."""
         chains = self.manifest.chains
         segment = chains[-1].segment if chains else 0
@@ -281,16 +281,16 @@ class DirectoryWriter:
             Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after, first_segment=segment + 1, salt=salt),
         ]
 
-    def begin_base(self) -> tuple[int, str]:
+    def start_base(self) -> tuple[int, str]:
         """Close the current segment, and return the next segment's number and the file name for its base."""
-        self._is_closed = True
+        self._is_segment_closed = True
         return self.chain.segment + 1, _base_name(self.chain.segment + 1)
 
     def append(self, step: Step) -> None:
         """Write and sync a step. Readers see it only after the next `commit`."""
         chain = self.chain
-        if self._is_closed or chain.size_bytes >= SEGMENT_BYTES:
-            chain.segment, chain.size_bytes, self._is_closed = chain.segment + 1, 0, False
+        if self._is_segment_closed or chain.size_bytes >= SEGMENT_BYTES:
+            chain.segment, chain.size_bytes, self._is_segment_closed = chain.segment + 1, 0, False
         body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
         if chain.salt:
             body = sign(self.keys, "step", chain.salt, _segment_name(chain.segment), chain.link, body) + b"\n" + body
@@ -302,8 +302,8 @@ class DirectoryWriter:
             file.flush()
             disk.sync_data(file.fileno())
         if not chain.size_bytes:
-            sync_directory_of(name, self.dir_fd)
-        chain.size_bytes += _FRAME_BYTES + len(body)
+            sync_parent_directory(name, self.dir_fd)
+        chain.size_bytes += _FRAME_HEADER_BYTES + len(body)
         chain.link = link
 
     def commit(self) -> None:
@@ -313,52 +313,52 @@ class DirectoryWriter:
         first_line = hashlib.sha256(body).hexdigest().encode() + b" " + sign(self.keys, "manifest", body)
         if not os.path.samestat(os.stat(self.path), os.fstat(self.dir_fd)):  # a restore would look in the wrong place
             raise OSError(errno.ESTALE, "the directory was moved or replaced", self.path)
-        with new_file(MANIFEST, self.dir_fd) as file:
+        with atomic_write(MANIFEST, self.dir_fd) as file:
             file.write(first_line.rstrip() + b"\n" + body)
             file.flush()
             disk.sync(file.fileno())
-        sync_directory_of(MANIFEST, self.dir_fd)
+        sync_parent_directory(MANIFEST, self.dir_fd)
 
     def drop_before(self, time_ms: int) -> bool:
         """Drop bases and changes not needed to restore `time_ms` or later, always keeping the newest base.
 
         Returns whether anything was dropped. If so, call `commit` and then `remove_unused`.
         """
-        chains, is_dropped = self.manifest.chains, False
+        chains, dropped_any = self.manifest.chains, False
         while chains and chains[0].bases:
             oldest, bases = chains[0], chains[0].bases
             later = [base.time_ms for chain in chains[1:] for base in chain.bases]
-            is_ahead = oldest.time_ms > chains[-1].time_ms  # written with a wrong clock, so it would not age out
+            is_in_future = oldest.time_ms > chains[-1].time_ms  # written with a wrong clock, so it would not age out
             if len(bases) > 1 and bases[1].time_ms <= time_ms:
                 del bases[0]
                 oldest.leaps = tuple(leap for leap in oldest.leaps if leap[1] > bases[0].time_ms)
-            elif later and (oldest.time_ms < time_ms or (is_ahead and later[0] <= time_ms)):
+            elif later and (oldest.time_ms < time_ms or (is_in_future and later[0] <= time_ms)):
                 del chains[0]
             else:
                 break
-            is_dropped = True
-        return is_dropped
+            dropped_any = True
+        return dropped_any
 
     def remove_unused(self) -> None:
         """Delete unreferenced files and truncate uncommitted steps. Do not call while a base is being written."""
-        used = {MANIFEST}.union(*map(_names, self.manifest.chains))
+        used = {MANIFEST}.union(*map(_required_files, self.manifest.chains))
         for name in os.listdir(self.dir_fd):
-            if name not in used and _OWN_FILE.fullmatch(name):
+            if name not in used and _BACKUP_FILE.fullmatch(name):
                 os.remove(name, dir_fd=self.dir_fd)
         for chain in self.manifest.chains:
-            if chain.bases and self._size_of_last(chain) > chain.size_bytes:
+            if chain.bases and self._last_segment_size(chain) > chain.size_bytes:
                 with open(_segment_name(chain.segment), "r+b", opener=self._opener) as file:
                     file.truncate(chain.size_bytes)
 
-    def lost_file(self) -> str:
+    def find_lost_file(self) -> str:
         """Return the name of a missing or truncated file that the latest state needs, or an empty string."""
         chain = self.chain
-        needed = _names(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
-        if needed and self._size_of_last(chain) < chain.size_bytes:
+        needed = _required_files(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
+        if needed and self._last_segment_size(chain) < chain.size_bytes:
             return _segment_name(chain.segment)
         return min(needed - set(os.listdir(self.dir_fd)), default="")
 
-    def _size_of_last(self, chain: Chain) -> int:
+    def _last_segment_size(self, chain: Chain) -> int:
         try:
             return os.stat(_segment_name(chain.segment), dir_fd=self.dir_fd).st_size
         except FileNotFoundError:
@@ -368,26 +368,26 @@ class DirectoryWriter:
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-class KeyNeeded(Exception):
+class PrivateKeyRequired(Exception):
     """A backup is encrypted, and no private key was given."""
 
 
 @contextmanager
-def clear_text(file: BufferedReader, identity: Identity | None) -> Iterator[BinaryIO]:
+def open_plaintext(file: BufferedReader, identity: Identity | None) -> Iterator[BinaryIO]:
     """Yield a backup's plaintext stream. Raises `PrivateKeyRequired` and the errors of `decrypting`."""
     if not is_encrypted(file):
         yield file
     elif identity is None:
-        raise KeyNeeded
+        raise PrivateKeyRequired
     else:
-        with decrypting(file, identity) as clear:
-            yield clear
+        with decrypting(file, identity) as plaintext:
+            yield plaintext
 
 
 def check_file(file: BufferedReader, identity: Identity | None, trusted: Sequence[WriteKey]) -> BackupResult:
     """Validate a backup file and return its summary, with `size_bytes` set to 0. Raises as a restore would."""
-    with clear_text(file, identity) as clear:
-        header, end = (chunk for chunk in read_backup(clear, trusted) if isinstance(chunk, (Header, End)))
+    with open_plaintext(file, identity) as plaintext:
+        header, end = (chunk for chunk in read_backup(plaintext, trusted) if isinstance(chunk, (Header, End)))
     assert isinstance(header, Header)
     assert isinstance(end, End)
     return BackupResult(header.revision, end.records, end.leases, 0, end.digest)
@@ -403,7 +403,7 @@ class Span(Struct, frozen=True):
     bases: int
 
     def __str__(self) -> str:
-        times = f"{show_time(self.first_ms)} to {show_time(self.last_ms)}"
+        times = f"{format_time(self.first_ms)} to {format_time(self.last_ms)}"
         return f"revisions {self.first_revision} to {self.last_revision}, {times}"
 
 
@@ -418,7 +418,7 @@ class DirectoryReader:
         self._path, self._identity = path, identity
         self.manifest, is_accepted = read_manifest(path, trusted)
         if not is_accepted:
-            raise unauthenticated(path)
+            raise unauthenticated_error(path)
         # Without a private key, only `check` works. It verifies all hashes against the manifest, so it can skip the
         # other signatures, which may come from a write key that has since been replaced.
         self._trusted = trusted if identity else ()
@@ -435,39 +435,41 @@ class DirectoryReader:
         """
         chains = self.manifest.chains
         if chain > len(self.spans):
-            raise self._lacks(f"chain {chain}")
+            raise self._incomplete_error(f"chain {chain}")
         if chain:
             chains = chains[chain - 1 : chain]
         if revision is not None:
-            what = f"revision {revision}"
-            fit = [(c, base) for c in chains for base in c.bases if base.revision <= revision <= c.revision]
-            last = fit[-1][0] if fit else None
-            if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in fit if c is not last):
+            description = f"revision {revision}"
+            candidates = [(c, base) for c in chains for base in c.bases if base.revision <= revision <= c.revision]
+            last = candidates[-1][0] if candidates else None
+            if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in candidates if c is not last):
                 raise Refused(
                     f"revision {revision} is ambiguous, because the cluster's disks were rolled back to an earlier "
-                    f"copy. Select a chain with --chain, or use --at. {self._path} can restore {self._restorable()}",
+                    f"copy. Select a chain with --chain, or use --at. {self._path} can restore {self._describe_spans()}",
                     code="backup_revision_unclear",
                 )
         elif at_ms is not None:
-            what = f"the state at {show_time(at_ms)}"
-            fit = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
-            fit = self._of_one_clock(fit, at_ms)
+            description = f"the state at {format_time(at_ms)}"
+            candidates = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
+            candidates = self._resolve_overlap(candidates, at_ms)
         else:
-            what = "a base for its newest changes"
-            fit = [(c, base) for c in chains[-1:] for base in c.bases]
-            if fit:
+            description = "a base for its newest changes"
+            candidates = [(c, base) for c in chains[-1:] for base in c.bases]
+            if candidates:
                 revision, at_ms = chains[-1].revision, chains[-1].time_ms
-        if not fit:
-            raise self._lacks(what)
-        found, base = fit[-1]
+        if not candidates:
+            raise self._incomplete_error(description)
+        selected, base = candidates[-1]
         # Prefer an earlier base for 1.0.0 chains, which do not record when access keys changed: a base at the target
         # revision may have been taken long after that revision was committed.
-        if at_ms is None and found.fingerprint is None:
-            base = ([one for one in found.bases if one.revision < (revision or 0)] or found.bases[:1])[-1]
-        parts = self._records(base), self._steps(found, base), partial(self._to_the_end, found, base)
+        if at_ms is None and selected.fingerprint is None:
+            base = (
+                [earlier for earlier in selected.bases if earlier.revision < (revision or 0)] or selected.bases[:1]
+            )[-1]
+        parts = self._records(base), self._steps(selected, base), partial(self._access_steps, selected, base)
         replay = Replay(self.manifest.ancestors, base.revision, *parts, revision=revision, at_ms=at_ms)
         numbered = enumerate(self.manifest.chains, 1)
-        if lost := [str(number) for number, one in numbered if one.is_lost and one.segment < base.segment]:
+        if lost := [str(number) for number, other in numbered if other.is_lost and other.segment < base.segment]:
             replay.warnings.append(
                 "this state is from after a rollback of the cluster's disks, which may have reinstated removed "
                 f"access keys. The lost changes are in chain {' and '.join(lost)}; `kvstore backup --check` lists all "
@@ -475,7 +477,9 @@ class DirectoryReader:
             )
         return replay
 
-    def _to_the_end(self, own: Chain, first: Base, warn: Callable[[str], None]) -> Iterator[tuple[AccessStep, bool]]:
+    def _access_steps(
+        self, base_chain: Chain, first: Base, warn: Callable[[str], None]
+    ) -> Iterator[tuple[AccessStep, bool]]:
         """Yield `(step, is_same_chain)` for every step from the base `first` onwards, including later chains.
 
         If later steps are unreadable, warn and resume at the next base, whose first step contains all access keys.
@@ -484,25 +488,29 @@ class DirectoryReader:
         for chain in self.manifest.chains:
             # A chain already contains steps while its first base is still being written.
             unfinished = Base(chain.first_segment, b"", chain.revision, chain.time_ms, b"")
-            for base, following in pairwise([*(chain.bases or [unfinished]), None]):
+            for base, next_base in pairwise([*(chain.bases or [unfinished]), None]):
                 if base is None or base.segment < first.segment:
                     continue
                 try:
                     for name, body in self._frames(chain, base):
-                        if following is not None and name == _segment_name(following.segment):
+                        if next_base is not None and name == _segment_name(next_base.segment):
                             break
-                        step = self._step(name, body, AccessStep)
-                        yield step, chain is own
-                except (Refused, StartupError, KeyNeeded) as error:
+                        step = self._decode_step(name, body, AccessStep)
+                        yield step, chain is base_chain
+                except (Refused, StartupError, PrivateKeyRequired) as error:
                     if step is None:
                         raise
-                    why = "They are encrypted: pass --identity" if isinstance(error, KeyNeeded) else error.message
+                    reason = (
+                        "They are encrypted: pass --identity"
+                        if isinstance(error, PrivateKeyRequired)
+                        else error.message
+                    )
                     warn(
-                        f"some changes after {show_time(step.until_ms)} cannot be read. If you have removed an access "
-                        f"key or revoked a certificate since then, do it again. {why}"
+                        f"some changes after {format_time(step.until_ms)} cannot be read. If you have removed an access "
+                        f"key or revoked a certificate since then, do it again. {reason}"
                     )
 
-    def _of_one_clock(self, fit: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
+    def _resolve_overlap(self, candidates: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
         """Return the candidates whose chain actually observed `at_ms`. Raises `Refused` if none or several did.
 
         Chains overlap in time only if a clock was wrong, in which case a leap does not prove that the cluster was idle.
@@ -513,30 +521,30 @@ class DirectoryReader:
             overlapping = sum(span.first_ms <= chain.time_ms and first_ms <= span.last_ms for span in self.spans)
             return overlapping > 1 and any(since_ms < at_ms < until_ms for since_ms, until_ms in chain.leaps)
 
-        seen = [(chain, base) for chain, base in fit if not is_leap(chain)]
-        if fit and not (seen and seen[0][0] is seen[-1][0]):
+        observed = [(chain, base) for chain, base in candidates if not is_leap(chain)]
+        if candidates and not (observed and observed[0][0] is observed[-1][0]):
             raise Refused(
-                f"the state at {show_time(at_ms)} is unknown, because a clock in the cluster was wrong. Use "
-                f"--revision, or choose another time. {self._path} can restore {self._restorable()}",
+                f"the state at {format_time(at_ms)} is unknown, because a clock in the cluster was wrong. Use "
+                f"--revision, or choose another time. {self._path} can restore {self._describe_spans()}",
                 code="backup_time_unclear",
             )
-        return seen
+        return observed
 
     def check(self, progress: Callable[[int], object] = lambda size_bytes: None) -> bool:
         """Read all files, and raise unless every point from the first base onwards can be restored.
 
         Returns whether all content was read. Without the private key, encrypted data is checked only by its hash.
         """
-        is_read, done_bytes = True, 0
+        content_read, done_bytes = True, 0
         for chain in self.manifest.chains:
             for base in chain.bases:
                 path = os.path.join(self._path, _base_name(base.segment))
-                with self._opened(_base_name(base.segment)) as file:
+                with self._open(_base_name(base.segment)) as file:
                     self._check_hash(base, file)
                     try:
                         self._check_digest(base, check_file(file, self._identity, self._trusted).digest)
-                    except KeyNeeded:
-                        is_read = False
+                    except PrivateKeyRequired:
+                        content_read = False
                 done_bytes += os.path.getsize(path)
                 progress(done_bytes)
             revision = None
@@ -544,63 +552,66 @@ class DirectoryReader:
                 done_bytes += len(body)
                 progress(done_bytes)
                 if self._identity is None and body.startswith(MAGIC):
-                    is_read, revision = False, None
+                    content_read, revision = False, None
                     continue
-                step = self._step(name, body, Step)
+                step = self._decode_step(name, body, Step)
                 revisions = sorted({timed.commit.revision for timed in step.commits})
                 if revision is not None and revisions != list(range(revision + 1, revision + 1 + len(revisions))):
-                    raise self._damaged(name, f"is missing changes after revision {revision}")
+                    raise self._damage_error(name, f"is missing changes after revision {revision}")
                 revision = step.revision
             if revision not in (None, chain.revision):
-                raise self._damaged(_segment_name(chain.segment), f"is missing changes after revision {revision}")
+                raise self._damage_error(_segment_name(chain.segment), f"is missing changes after revision {revision}")
         if not self.spans or not self.manifest.chains[-1].bases:
-            raise self._lacks("a base for its newest changes")
-        for (chain, before), (following, after) in pairwise(zip(self.manifest.chains, self.spans, strict=True)):
-            is_upgrade = chain.fingerprint is None and following.fingerprint is not None
+            raise self._incomplete_error("a base for its newest changes")
+        for (chain, before), (next_chain, after) in pairwise(zip(self.manifest.chains, self.spans, strict=True)):
+            is_upgrade = chain.fingerprint is None and next_chain.fingerprint is not None
             if is_upgrade and after.first_revision >= before.last_revision:
                 continue
-            why = ": the cluster's disks were rolled back to an earlier copy" * chain.is_lost
-            raise self._lacks(f"the changes from {show_time(before.last_ms)} to {show_time(after.first_ms)}{why}")
-        return is_read
+            reason = ": the cluster's disks were rolled back to an earlier copy" * chain.is_lost
+            raise self._incomplete_error(
+                f"the changes from {format_time(before.last_ms)} to {format_time(after.first_ms)}{reason}"
+            )
+        return content_read
 
-    def _lacks(self, what: str) -> Refused:
+    def _incomplete_error(self, missing: str) -> Refused:
         return Refused(
-            f"{self._path} does not contain {what}. It can restore {self._restorable()}", code="backup_incomplete"
+            f"{self._path} does not contain {missing}. It can restore {self._describe_spans()}",
+            code="backup_incomplete",
         )
 
-    def _restorable(self) -> str:
+    def _describe_spans(self) -> str:
         if len(self.spans) > 1:
             return "; and ".join(f"{span} (chain {number})" for number, span in enumerate(self.spans, 1))
         return str(self.spans[0]) if self.spans else "nothing yet: wait until the follower has written a base"
 
-    def _damaged(self, name: str, why: str) -> Refused:
+    def _damage_error(self, name: str, problem: str) -> Refused:
         return Refused(
-            f"{os.path.join(self._path, name)} {why}. Replace it from a copy, or choose a restore point that does not "
+            f"{os.path.join(self._path, name)} {problem}. Replace it from a copy, or choose a restore point that does not "
             "need it",
             code="backup_damaged",
         )
 
-    def _opened(self, name: str) -> BufferedReader:
+    def _open(self, name: str) -> BufferedReader:
         try:
             return open(os.path.join(self._path, name), "rb", opener=regular)
         except NotRegularFile:
-            raise self._damaged(name, "is a link or a special file") from None
+            raise self._damage_error(name, "is a link or a special file") from None
         except FileNotFoundError:
-            raise self._damaged(name, "is missing") from None
+            raise self._damage_error(name, "is missing") from None
 
     def _check_hash(self, base: Base, file: BufferedReader) -> None:
         if hashlib.file_digest(file, "sha256").digest() != base.sha256:
-            raise self._damaged(_base_name(base.segment), "is damaged")
+            raise self._damage_error(_base_name(base.segment), "is damaged")
         file.seek(0)
 
     def _check_digest(self, base: Base, digest: bytes) -> None:
         if base.digest not in (b"", digest):  # 2.0.0 did not save a digest
-            raise self._damaged(_base_name(base.segment), "was replaced while it was being read")
+            raise self._damage_error(_base_name(base.segment), "was replaced while it was being read")
 
     def _records(self, base: Base) -> Generator[Commit, None, None]:
-        with self._opened(_base_name(base.segment)) as file:
+        with self._open(_base_name(base.segment)) as file:
             self._check_hash(base, file)
-            with clear_text(file, self._identity) as clear:
+            with open_plaintext(file, self._identity) as clear:
                 for chunk in read_backup(clear, self._trusted):
                     if isinstance(chunk, Records):
                         yield Commit(base.revision, 0, chunk.records, ())
@@ -611,44 +622,44 @@ class DirectoryReader:
         step = None
         try:
             for name, body in self._frames(chain, base):
-                step = self._step(name, body, Step)
+                step = self._decode_step(name, body, Step)
                 yield step
         except Refused as error:
             if step is None or step.revision < base.revision:
                 raise
-            whole = f"{error.message}. The changes are intact up to --revision {step.revision}"
-            raise Refused(whole, code=error.code) from None
+            message = f"{error.message}. The changes are intact up to --revision {step.revision}"
+            raise Refused(message, code=error.code) from None
 
     def _frames(self, chain: Chain, base: Base) -> Iterator[tuple[str, bytes]]:
         """Yield the segment name and body of each frame from the start of a base to the end of its chain."""
         link, name = base.link, ""
-        base_links = {one.segment: one.link for one in chain.bases}
+        base_links = {other.segment: other.link for other in chain.bases}
         for segment in range(base.segment, chain.segment + 1):
-            before, name = name, _segment_name(segment)
+            previous, name = name, _segment_name(segment)
             if link != base_links.get(segment, link):  # a restore from that base would fail
-                raise self._damaged(before, f"is truncated, or its end does not match {MANIFEST}")
-            with self._opened(name) as file:
+                raise self._damage_error(previous, f"is truncated, or its end does not match {MANIFEST}")
+            with self._open(name) as file:
                 end = chain.size_bytes if segment == chain.segment else os.fstat(file.fileno()).st_size
                 while (offset := file.tell()) < end or not offset:
-                    frame = file.read(_FRAME_BYTES)
+                    frame = file.read(_FRAME_HEADER_BYTES)
                     body = file.read(min(int.from_bytes(frame[:4], "big"), _STEP_BYTES_MAX))
                     position, link = (chain.salt, name, link), _frame_hash(chain, name, link, body)
                     if link != frame[4:] or len(body) != int.from_bytes(frame[:4], "big"):
-                        other = f", or {before} is truncated" if before and not offset else ""
-                        raise self._damaged(name, f"is truncated or damaged at offset {offset}{other}")
+                        hint = f", or {previous} is truncated" if previous and not offset else ""
+                        raise self._damage_error(name, f"is truncated or damaged at offset {offset}{hint}")
                     signatures, _, body = body.partition(b"\n") if chain.salt else (b"", b"", body)
                     if not is_signed(self._trusted, signatures, "step", *position, body):
-                        raise self._damaged(name, f"has a step with an invalid signature at offset {offset}")
+                        raise self._damage_error(name, f"has a step with an invalid signature at offset {offset}")
                     yield name, body
         if link != chain.link:
-            raise self._damaged(name, f"does not end with the frame recorded in {MANIFEST}")
+            raise self._damage_error(name, f"does not end with the frame recorded in {MANIFEST}")
 
-    def _step(self, name: str, body: bytes, kind: type[_Step]) -> _Step:
+    def _decode_step(self, name: str, body: bytes, kind: type[_Step]) -> _Step:
         if body.startswith(MAGIC):
             if self._identity is None:
-                raise KeyNeeded
+                raise PrivateKeyRequired
             body = self._identity.decrypt(body)
         try:
             return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=kind)
         except (zlib.error, msgspec.DecodeError) as error:
-            raise self._damaged(name, f"cannot be read ({error})") from None
+            raise self._damage_error(name, f"cannot be read ({error})") from None

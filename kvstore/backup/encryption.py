@@ -27,47 +27,47 @@ class Identity:
 
     def __init__(self, path: str) -> None:
         """Load the keys. Raises `StartupError` if the file contains none, or `OSError` if it is unreadable."""
-        pyrage = _pyrage()
+        pyrage = _import_pyrage()
         check_private(path)
-        with open(path, encoding="ascii", errors="replace") as opened:
-            lines = [line.strip() for line in opened if line.startswith("AGE-SECRET-KEY-")]
+        with open(path, encoding="ascii", errors="replace") as file:
+            lines = [line.strip() for line in file if line.startswith("AGE-SECRET-KEY-")]
         try:
             keys = [pyrage.x25519.Identity.from_str(line) for line in lines]
         except pyrage.IdentityError:
             keys = []
         if not keys:
-            raise _unusable(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
+            raise _key_error(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
         self.path, self.keys = path, keys
         self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]
 
     def decrypt(self, message: bytes) -> bytes:
         """Decrypt a message from `encrypter`. Raises `StartupError` if no key matches."""
-        pyrage = _pyrage()
+        pyrage = _import_pyrage()
         try:
-            clear: bytes = pyrage.decrypt(message, self.keys)
+            plaintext: bytes = pyrage.decrypt(message, self.keys)
         except pyrage.DecryptError as error:
-            raise _unusable(f"the file cannot be decrypted with the key in {self.path}: {error}") from None
-        return clear
+            raise _key_error(f"the file cannot be decrypted with the key in {self.path}: {error}") from None
+        return plaintext
 
 
 def encrypter(recipients: Sequence[WriteKey]) -> Callable[[bytes], bytes]:
     """Return a function that encrypts one message. See `encrypting` for the arguments and errors."""
-    pyrage, keys = _pyrage(), _public_keys(recipients)
+    pyrage, keys = _import_pyrage(), _public_keys(recipients)
     return lambda message: pyrage.encrypt(message, keys)
 
 
 def _public_keys(recipients: Sequence[WriteKey]) -> list[Any]:
-    pyrage = _pyrage()
+    pyrage = _import_pyrage()
     try:
         return [pyrage.x25519.Recipient.from_str(key.recipient) for key in recipients]
     except pyrage.RecipientError:
-        raise _unusable("a write key does not start with a valid age public key: copy it again") from None
+        raise _key_error("a write key does not start with a valid age public key: copy it again") from None
 
 
 def is_encrypted(file: BufferedReader) -> bool:
     """Return whether a file is encrypted, without consuming any of it. It must be positioned at the start."""
-    begun = file.peek(len(MAGIC))[: len(MAGIC)]  # a pipe may return fewer bytes
-    return bool(begun) and MAGIC.startswith(begun)
+    prefix = file.peek(len(MAGIC))[: len(MAGIC)]  # a pipe may return fewer bytes
+    return bool(prefix) and MAGIC.startswith(prefix)
 
 
 @contextmanager
@@ -76,21 +76,21 @@ def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[Binar
 
     Raises `StartupError` if a recipient is not a valid age public key.
     """
-    pyrage, keys = _pyrage(), _public_keys(recipients)
-    with _piped("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
+    pyrage, keys = _import_pyrage(), _public_keys(recipients)
+    with _pipe_to_thread("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream
 
 
 @contextmanager
 def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
     """Yield a stream of the plaintext of `file`. Raises `StartupError` if no key matches, or `OSError`."""
-    pyrage, keys = _pyrage(), identity.keys
+    pyrage, keys = _import_pyrage(), identity.keys
 
     def decrypt(target: BinaryIO) -> None:
         try:
             pyrage.decrypt_io(file, target, keys)
         except pyrage.DecryptError as error:
-            raise _unusable(f"the file cannot be decrypted with the key in {identity.path}: {error}") from None
+            raise _key_error(f"the file cannot be decrypted with the key in {identity.path}: {error}") from None
         except OSError as error:
             if error.errno is not None:
                 raise
@@ -98,45 +98,45 @@ def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
                 f"the encrypted file is damaged ({error}): take another backup", code="backup_damaged"
             ) from None
 
-    with _piped("rb", decrypt) as stream:
+    with _pipe_to_thread("rb", decrypt) as stream:
         yield stream
         while stream.read(_BLOCK_BYTES):
             pass
 
 
 @contextmanager
-def _piped(mode: Literal["rb", "wb"], work: Callable[[BinaryIO], None]) -> Iterator[BinaryIO]:
+def _pipe_to_thread(mode: Literal["rb", "wb"], worker: Callable[[BinaryIO], None]) -> Iterator[BinaryIO]:
     """Yield one end of a pipe, and run `worker` on the other end in a thread.
 
     If the worker fails, its exception replaces the secondary one raised in the `with` block.
     """
-    reading, writing = os.pipe()
-    near, far = (writing, reading) if mode == "wb" else (reading, writing)
+    read_fd, write_fd = os.pipe()
+    caller_fd, worker_fd = (write_fd, read_fd) if mode == "wb" else (read_fd, write_fd)
 
     def run() -> None:
-        with open(far, "rb" if mode == "wb" else "wb") as stream:
-            work(stream)
+        with open(worker_fd, "rb" if mode == "wb" else "wb") as stream:
+            worker(stream)
 
     with ThreadPoolExecutor(1) as pool:
-        working = pool.submit(run)
+        future = pool.submit(run)
         try:
-            with open(near, mode) as stream:
+            with open(caller_fd, mode) as stream:
                 yield stream
         except Exception:
-            cause = working.exception()
+            cause = future.exception()
             if cause is not None and not isinstance(cause, BrokenPipeError):
                 raise cause from None
             raise
-        working.result()
+        future.result()
 
 
-def _unusable(why: str) -> StartupError:
-    return StartupError(why, code="key_unusable")
+def _key_error(message: str) -> StartupError:
+    return StartupError(message, code="key_unusable")
 
 
-def _pyrage() -> Any:
+def _import_pyrage() -> Any:
     try:
         import pyrage
-    except ModuleNotFoundError as missing:
-        raise not_installed(missing) or missing from missing
+    except ModuleNotFoundError as error:
+        raise not_installed(error) or error from error
     return pyrage

@@ -23,9 +23,9 @@ from typing import NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from kvstore.backup.access import SavedAccess
-from kvstore.backup.changes import Step, TimedCommit, show_time
+from kvstore.backup.changes import Step, TimedCommit, format_time
 from kvstore.backup.directory import Base, DirectoryWriter
-from kvstore.backup.take import Listener, Source, back_up_to
+from kvstore.backup.take import BackupReporter, BackupSource, back_up_to_file
 from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import INT64_MAX, BackupResult, ChangesPage, ReadChanges, Renewal
@@ -36,29 +36,29 @@ T = TypeVar("T")
 # The recovery point objective is 2 s, most of which is headroom for a slow disk or a busy machine.
 POLL_S = 0.2
 # How often to update the manifest's time while the cluster is idle.
-_IDLE_MS = 1_000
+_IDLE_COMMIT_MS = 1_000
 # How often to prune old files and report to the cluster, which raises an alarm after two minutes without a report.
-_NOTE_S = 10.0
+_REPORT_INTERVAL_S = 10.0
 # Short, so that an unresponsive cluster does not hold up the next poll.
-_NOTE_TIMEOUT_S = 0.5
+_REPORT_TIMEOUT_S = 0.5
 # Back off after a failed base, because each attempt puts load on a node.
 _BASE_RETRY_S = 5.0
 # A rolling restart may interrupt a few bases. More consecutive failures raise the alarm, because nothing can be pruned
 # without a new base.
 _BASE_FAILURES_MAX = 5
 # Log time loses a few milliseconds at each leader change, so small changes in lag are ignored.
-_SAME_LAG_MS = 1_000
+_LAG_TOLERANCE_MS = 1_000
 # A larger backward jump cannot be skew between nodes, and means that the chain's times were wrong.
-_CLOCK_BACK_MS = 60_000
+_CLOCK_SKEW_MS_MAX = 60_000
 # Requests only the revision, the time, and when each access key last changed.
-_NOTHING = ReadChanges(renewed_ms=INT64_MAX)
+_METADATA_ONLY = ReadChanges(renewed_ms=INT64_MAX)
 _ROLLED_BACK = (
     "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still contains "
     "them, up to revision {}. Recently removed access keys may be valid again"
 )
 
 
-class _Making(NamedTuple):
+class _PendingBase(NamedTuple):
     """A base that is being written. The task returns its summary and its hash."""
 
     task: asyncio.Task[tuple[BackupResult, bytes]]
@@ -66,7 +66,7 @@ class _Making(NamedTuple):
     link: bytes
 
 
-class Followed(Source, Listener, Protocol):
+class FollowerClient(BackupSource, BackupReporter, Protocol):
     """The client methods that a follower needs."""
 
     async def changes(self, request: ReadChanges) -> tuple[str, ChangesPage]: ...
@@ -75,18 +75,18 @@ class Followed(Source, Listener, Protocol):
 
 class Follower:
     def __init__(
-        self, client: Followed, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
+        self, client: FollowerClient, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
     ) -> None:
         self._client, self._writer, self._log = client, writer, log
         self._keep_ms, self._base_every_ms = int(keep_s * 1000), int(base_every_s * 1000)
-        self._number = secrets.randbits(62)
-        self._making: _Making | None = None
-        self._is_checked = False
+        self._id = secrets.randbits(62)
+        self._pending_base: _PendingBase | None = None
+        self._is_cluster_verified = False
         self._needs_chain = not writer.manifest.chains or not writer.chain.bases or writer.chain.is_lost
         self._needs_chain = self._needs_chain or writer.chain.fingerprint is None  # 1.0.0 chains cannot be verified
-        self._renewals: tuple[Renewal, ...] = ()
+        self._last_renewals: tuple[Renewal, ...] = ()
         self._committed_ms = self._base_failures = 0
-        self._note_at = self._base_at = self._tidy_at = 0.0
+        self._next_report_at = self._retry_base_at = self._next_prune_at = 0.0
 
     async def run(self) -> None:
         """Poll until cancelled, retrying while the cluster is unavailable.
@@ -98,23 +98,23 @@ class Follower:
         try:
             while True:
                 try:
-                    has_all = await self.poll()
+                    is_caught_up = await self.poll()
                 except Unavailable as error:
                     if not is_unavailable:
                         self._log.warning("waiting for the cluster", error=str(error))
-                    is_unavailable = has_all = True
+                    is_unavailable = is_caught_up = True
                 else:
                     if is_unavailable:
                         self._log.info("the cluster is available again")
                     is_unavailable = False
-                if has_all:
+                if is_caught_up:
                     await asyncio.sleep(POLL_S)
         except OSError as error:
             self._writer.manifest.problem = f"cannot write to the backup directory: {error.strerror}"
-            await self._note(is_fresh=False)
+            await self._report_status(is_fresh=False)
             raise
         finally:
-            await self.stop_base()
+            await self.cancel_base()
 
     async def poll(self) -> bool:
         """Save one page of changes, run any maintenance that is due, and return whether the backup has caught up.
@@ -123,99 +123,103 @@ class Follower:
         """
         writer, now = self._writer, asyncio.get_running_loop().time
         if not writer.is_trusted:
-            await self._set_aside()
-        if not self._is_checked:
+            await self._quarantine()
+        if not self._is_cluster_verified:
             await self._check_cluster()
-            await self._drop_old()  # before writing, because the disk may be full
+            await self._prune()  # before writing, because the disk may be full
             if not writer.manifest.chains:  # a directory with files but no manifest is rejected on restart
-                await _in_thread(writer.commit)
-        is_due = now() >= self._tidy_at
-        if is_due and not self._needs_chain and (lost := await _in_thread(writer.lost_file)):
-            self._break(f"{lost} is missing or truncated")
+                await _run_in_thread(writer.commit)
+        is_due = now() >= self._next_prune_at
+        if is_due and not self._needs_chain and (lost := await _run_in_thread(writer.find_lost_file)):
+            self._break_chain(f"{lost} is missing or truncated")
         if self._needs_chain:
-            await self.stop_base()
-            page, asked_ms = await self._page(_NOTHING)
-            writer.begin_chain((page.revision, page.checksum), asked_ms, page.lag_ms)
-            self._needs_chain, self._base_at = False, 0.0
-        if self._making is None and now() >= self._base_at and self._is_base_due():
-            self._begin_base()
+            await self.cancel_base()
+            page, requested_ms = await self._fetch_page(_METADATA_ONLY)
+            writer.start_chain((page.revision, page.checksum), requested_ms, page.lag_ms)
+            self._needs_chain, self._retry_base_at = False, 0.0
+        if self._pending_base is None and now() >= self._retry_base_at and self._is_base_due():
+            self._start_base()
         try:
-            has_all = await self._save_page()
-            if has_all and self._making is not None and self._making.task.done():
-                await self._end_base(self._making)
+            is_caught_up = await self._save_page()
+            if is_caught_up and self._pending_base is not None and self._pending_base.task.done():
+                await self._finish_base(self._pending_base)
         except Refused as error:
             if error.code not in ("revision_compacted", "revision_in_future", "history_diverged"):
                 raise
             await self._check_cluster()
             if error.code == "revision_compacted":
-                self._break(f"the cluster no longer has the changes after revision {writer.chain.revision}")
+                self._break_chain(f"the cluster no longer has the changes after revision {writer.chain.revision}")
             else:
                 writer.chain.is_lost = True
-                self._break(_ROLLED_BACK.format(writer.chain.revision))
+                self._break_chain(_ROLLED_BACK.format(writer.chain.revision))
                 await self._commit()
             return False
-        is_whole = bool(writer.chain.bases) and not self._needs_chain
-        if is_whole and now() >= self._tidy_at:
-            self._tidy_at = now() + _NOTE_S
-            await self._drop_old()
+        is_restorable = bool(writer.chain.bases) and not self._needs_chain
+        if is_restorable and now() >= self._next_prune_at:
+            self._next_prune_at = now() + _REPORT_INTERVAL_S
+            await self._prune()
         # Under load, the first poll after a sleep rarely catches up, so defer the report until one does.
-        is_fresh = is_whole and has_all
-        if now() >= self._note_at and (is_fresh or writer.manifest.problem):
-            self._note_at = now() + _NOTE_S
-            await self._note(is_fresh=is_fresh)
-        return has_all
+        is_fresh = is_restorable and is_caught_up
+        if now() >= self._next_report_at and (is_fresh or writer.manifest.problem):
+            self._next_report_at = now() + _REPORT_INTERVAL_S
+            await self._report_status(is_fresh=is_fresh)
+        return is_caught_up
 
     # --- the cluster --------------------------------------------------------------------------------------------------
 
     async def _check_cluster(self) -> None:
-        await self._page(_NOTHING)
+        await self._fetch_page(_METADATA_ONLY)
         status, manifest = await self._client.status(), self._writer.manifest
         manifest.ancestors = manifest.ancestors or (status.cluster_id, *status.ancestors)
         self._check_id(status.cluster_id)
-        self._is_checked = True
+        self._is_cluster_verified = True
 
-    async def _set_aside(self) -> None:
+    async def _quarantine(self) -> None:
         """Quarantine backups that are not signed with our keys, unless they belong to another cluster."""
-        await self._page(_NOTHING)
-        previous = await _in_thread(self._writer.set_aside)
-        why = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
-        self._log.error("starting a new base", why=why)
-        self._writer.manifest.problem, self._needs_chain = why, True
+        await self._fetch_page(_METADATA_ONLY)
+        previous = await _run_in_thread(self._writer.quarantine)
+        reason = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
+        self._log.error("starting a new base", why=reason)
+        self._writer.manifest.problem, self._needs_chain = reason, True
 
     def _check_id(self, cluster_id: str) -> None:
-        for own in self._writer.manifest.ancestors[:1]:
-            if cluster_id != own:
+        for expected_id in self._writer.manifest.ancestors[:1]:
+            if cluster_id != expected_id:
                 raise StartupError(
-                    f"{self._writer.path} contains backups of cluster {own}, but this is cluster {cluster_id}. Note "
+                    f"{self._writer.path} contains backups of cluster {expected_id}, but this is cluster {cluster_id}. Note "
                     "that a restored cluster gets a new id. Check the endpoints, or use a new directory",
                     code="wrong_cluster",
                 )
 
-    async def _page(self, request: ReadChanges) -> tuple[ChangesPage, int]:
+    async def _fetch_page(self, request: ReadChanges) -> tuple[ChangesPage, int]:
         """Return a page, and a lower bound on when the request was sent according to the node's clock."""
         now = asyncio.get_running_loop().time
-        sent = now()
-        cluster_id, page = await self._client.changes(replace(request, follower=self._number))
+        sent_at = now()
+        cluster_id, page = await self._client.changes(replace(request, follower=self._id))
         self._check_id(cluster_id)
-        return page, page.clock_ms - int((now() - sent) * 1000) - 1
+        return page, page.clock_ms - int((now() - sent_at) * 1000) - 1
 
-    async def _note(self, *, is_fresh: bool) -> None:
+    async def _report_status(self, *, is_fresh: bool) -> None:
         """Report the backup's status. Errors are only logged, because the cluster raises an alarm if reports stop."""
         manifest = self._writer.manifest
         try:
             if manifest.problem:
-                await self._client.note_backup_failure(manifest.problem, timeout=_NOTE_TIMEOUT_S)
+                await self._client.note_backup_failure(manifest.problem, timeout=_REPORT_TIMEOUT_S)
                 manifest.problem = ""
             if is_fresh:
-                await self._client.note_backup(self._writer.chain.revision, following=True, timeout=_NOTE_TIMEOUT_S)
+                await self._client.note_backup(self._writer.chain.revision, following=True, timeout=_REPORT_TIMEOUT_S)
         except KvError as error:
             self._log.warning("failed to report the backup status to the cluster", error=str(error))
 
-    def _break(self, why: str) -> None:
+    def _break_chain(self, reason: str) -> None:
         self._log.error(
-            "the backup has a gap; starting a new base", why=why, after=show_time(self._writer.chain.time_ms)
+            "the backup has a gap; starting a new base", why=reason, after=format_time(self._writer.chain.time_ms)
         )
-        self._writer.manifest.problem, self._needs_chain, self._note_at = f"the backup has a gap: {why}", True, 0.0
+        self._writer.manifest.problem, self._needs_chain, self._next_report_at = (
+            f"the backup has a gap: {reason}",
+            True,
+            0.0,
+        )
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -224,36 +228,41 @@ class Follower:
         request = ReadChanges(
             chain.revision + 1, chain.skip, chain.renewed_ms, 0, chain.fingerprint, chain.access_fingerprint
         )
-        page, asked_ms = await self._page(request)
+        page, requested_ms = await self._fetch_page(request)
         renewals, renewed_ms = list(page.renewals), page.log_time_ms
         while page.more_renewals:  # terminates, because pages are read faster than leases can be renewed
             last = renewals[-1]
-            page, asked_ms = await self._page(replace(request, renewed_ms=last.log_time_ms, after_lease=last.lease))
+            page, requested_ms = await self._fetch_page(
+                replace(request, renewed_ms=last.log_time_ms, after_lease=last.lease)
+            )
             renewals += page.renewals
-        if page.clock_ms < chain.time_ms - _CLOCK_BACK_MS:
-            self._break("the cluster's clock went backwards")
+        if page.clock_ms < chain.time_ms - _CLOCK_SKEW_MS_MAX:
+            self._break_chain("the cluster's clock went backwards")
             return False
         access, fingerprint, access_fingerprint = None, (page.revision, page.checksum), page.access_fingerprint
         if page.access_digest != chain.access_digest:
             keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
             # Read the change times after the keys, so that a concurrently changed key looks too new, never too old.
-            later, _ = await self._page(replace(_NOTHING, fingerprint=fingerprint))
-            access, access_fingerprint = SavedAccess(keys, revoked, later.access_changes), later.access_fingerprint
+            metadata, _ = await self._fetch_page(replace(_METADATA_ONLY, fingerprint=fingerprint))
+            access, access_fingerprint = (
+                SavedAccess(keys, revoked, metadata.access_changes),
+                metadata.access_fingerprint,
+            )
         leapt_ms = (await self._client.status()).leapt_ms if page.commits or access else None
-        commits = self._timed(page)
-        has_all = page.next_revision > page.revision
-        until_ms = max(chain.time_ms, asked_ms, *(timed.latest_ms for timed in commits[-1:]))
-        if not has_all:
+        commits = self._timestamp_commits(page)
+        is_caught_up = page.next_revision > page.revision
+        until_ms = max(chain.time_ms, requested_ms, *(timed.latest_ms for timed in commits[-1:]))
+        if not is_caught_up:
             until_ms = commits[-1].earliest_ms - 1  # further commits may have the same time
         revision = page.next_revision - 1
         step = Step(
             revision, chain.time_ms, until_ms, page.clock_ms, page.lag_ms, commits, tuple(renewals), access, leapt_ms
         )
         # Every poll repeats the last millisecond's renewals until another log entry is written.
-        has_news = bool(commits or access or not set(renewals) <= set(self._renewals))
-        has_news = has_news or abs(page.lag_ms - chain.lag_ms) > _SAME_LAG_MS
-        self._renewals = step.renewals
-        if has_all and page.lag_ms - chain.lag_ms > _CLOCK_BACK_MS:
+        has_changes = bool(commits or access or not set(renewals) <= set(self._last_renewals))
+        has_changes = has_changes or abs(page.lag_ms - chain.lag_ms) > _LAG_TOLERANCE_MS
+        self._last_renewals = step.renewals
+        if is_caught_up and page.lag_ms - chain.lag_ms > _CLOCK_SKEW_MS_MAX:
             chain.leaps += ((chain.time_ms, until_ms),)
         chain.revision, chain.skip, chain.time_ms, chain.renewed_ms = (
             step.revision,
@@ -262,20 +271,20 @@ class Follower:
             renewed_ms,
         )
         chain.fingerprint, chain.access_fingerprint = fingerprint, access_fingerprint
-        if has_all:
+        if is_caught_up:
             chain.lag_ms = page.lag_ms
         if access is not None:
             chain.access_digest = access_digest(access.keys, access.revoked)
-        if has_news:
-            await _in_thread(lambda: self._writer.append(step))
-        if has_news or until_ms - self._committed_ms >= _IDLE_MS:
+        if has_changes:
+            await _run_in_thread(lambda: self._writer.append(step))
+        if has_changes or until_ms - self._committed_ms >= _IDLE_COMMIT_MS:
             await self._commit()
-        return has_all
+        return is_caught_up
 
-    def _timed(self, page: ChangesPage) -> tuple[TimedCommit, ...]:
+    def _timestamp_commits(self, page: ChangesPage) -> tuple[TimedCommit, ...]:
         chain = self._writer.chain
         lags = sorted((chain.lag_ms, page.lag_ms))
-        if lags[1] - lags[0] <= _SAME_LAG_MS:
+        if lags[1] - lags[0] <= _LAG_TOLERANCE_MS:
             lags = [page.lag_ms] * 2
         timed = []
         for commit in page.commits:
@@ -287,7 +296,7 @@ class Follower:
         return tuple(timed)
 
     async def _commit(self) -> None:
-        await _in_thread(self._writer.commit)
+        await _run_in_thread(self._writer.commit)
         self._committed_ms = self._writer.chain.time_ms
 
     # --- bases --------------------------------------------------------------------------------------------------------
@@ -298,73 +307,73 @@ class Follower:
             return True
         return chain.time_ms - chain.bases[-1].time_ms >= self._base_every_ms
 
-    def _begin_base(self) -> None:
+    def _start_base(self) -> None:
         writer, chain = self._writer, self._writer.chain
-        segment, name = writer.begin_base()
+        segment, name = writer.start_base()
         chain.renewed_ms, chain.access_digest = 0, b""  # include all leases and access keys in the next step
 
         async def write() -> tuple[BackupResult, bytes]:
             sha = hashlib.sha256()  # hash while writing, because the file could be tampered with on disk
-            made = await back_up_to(
+            result = await back_up_to_file(
                 self._client, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None, keys=writer.keys,
                 on_encrypted=sha.update,
             )  # fmt: skip
             await self._check_cluster()
-            return made, sha.digest() if writer.keys else await asyncio.to_thread(writer.sha256, name)
+            return result, sha.digest() if writer.keys else await asyncio.to_thread(writer.sha256, name)
 
-        self._making = _Making(asyncio.create_task(write()), segment, chain.link)
+        self._pending_base = _PendingBase(asyncio.create_task(write()), segment, chain.link)
 
-    async def _end_base(self, making: _Making) -> None:
+    async def _finish_base(self, pending: _PendingBase) -> None:
         """Add a finished base to the chain, provided that the chain has reached its revision.
 
         Raises `Refused` (`history_diverged`) if they belong to different histories.
         """
         writer, chain = self._writer, self._writer.chain
         try:
-            made, sha256 = making.task.result()
+            result, sha256 = pending.task.result()
         except (Refused, Unavailable) as error:
             self._log.warning("base backup failed; retrying", error=str(error))
-            self._making, self._base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
+            self._pending_base, self._retry_base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
             self._base_failures += 1
             if self._base_failures > _BASE_FAILURES_MAX:
                 writer.manifest.problem = f"{self._base_failures} consecutive base backups failed: {error}"
             return
-        if chain.revision < made.revision or self._needs_chain:
+        if chain.revision < result.revision or self._needs_chain:
             return
-        for fingerprint in ((made.revision, made.checksum), chain.fingerprint):
-            await self._page(replace(_NOTHING, fingerprint=fingerprint))
-        chain.bases.append(Base(making.segment, making.link, made.revision, chain.time_ms, sha256, made.digest))
+        for fingerprint in ((result.revision, result.checksum), chain.fingerprint):
+            await self._fetch_page(replace(_METADATA_ONLY, fingerprint=fingerprint))
+        chain.bases.append(Base(pending.segment, pending.link, result.revision, chain.time_ms, sha256, result.digest))
         writer.manifest.recipients, self._base_failures = writer.recipients, 0
-        self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
+        self._pending_base, self._next_report_at, self._next_prune_at = None, 0.0, 0.0
         await self._commit()
-        await _in_thread(writer.remove_unused)
-        self._log.info("base backup complete", revision=made.revision, time=show_time(chain.time_ms))
+        await _run_in_thread(writer.remove_unused)
+        self._log.info("base backup complete", revision=result.revision, time=format_time(chain.time_ms))
 
-    async def stop_base(self) -> None:
+    async def cancel_base(self) -> None:
         """Cancel the base backup in progress, if any."""
-        if self._making is not None:
-            task, self._making = self._making.task, None
+        if self._pending_base is not None:
+            task, self._pending_base = self._pending_base.task, None
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    async def _drop_old(self) -> None:
+    async def _prune(self) -> None:
         writer = self._writer
-        if self._making is not None or not writer.manifest.chains:
+        if self._pending_base is not None or not writer.manifest.chains:
             return
         # Use the earlier of two clocks, so that one clock jumping ahead cannot expire backups.
-        oldest_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms
-        if writer.drop_before(oldest_ms):
+        cutoff_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms
+        if writer.drop_before(cutoff_ms):
             await self._commit()
-            await _in_thread(writer.remove_unused)
-        await _in_thread(lambda: writer.remove_previous(oldest_ms))
+            await _run_in_thread(writer.remove_unused)
+        await _run_in_thread(lambda: writer.remove_previous(cutoff_ms))
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def _run_in_thread(func: Callable[[], T]) -> T:
     """Run `func` in a thread and wait for it even if cancelled, so that it cannot write after the lock is released."""
-    working = asyncio.ensure_future(asyncio.to_thread(work))
+    future = asyncio.ensure_future(asyncio.to_thread(func))
     try:
-        return await asyncio.shield(working)
+        return await asyncio.shield(future)
     except asyncio.CancelledError:
         with suppress(OSError):
-            await working
+            await future
         raise

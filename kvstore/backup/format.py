@@ -25,7 +25,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec import Struct
 
-from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated
+from kvstore.backup.authentication import WriteKey, is_signed, sign, unauthenticated_error
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import AccessKey, Record
@@ -34,8 +34,8 @@ T = TypeVar("T")
 
 FORMAT = 6
 # Written by 1.0.0, without `Header.leapt_ms`.
-_OLDEST = 5
-_MAGIC_STEM = b"kvstore backup "
+_OLDEST_FORMAT = 5
+_MAGIC_PREFIX = b"kvstore backup "
 _MAGIC_BYTES_MAX = 32  # leaves room for any future format number
 _FRAME = struct.Struct(">II")
 # Buffered records are flushed as a chunk at this size.
@@ -48,7 +48,7 @@ _ACCESS_KEYS_PER_CHUNK = 100  # each key is at most 20 KiB
 _RECORD_OVERHEAD_BYTES = 48
 # Higher levels are slower and save little. ISA-L produces zlib-compatible output five times faster than zlib, with
 # which compression would dominate the backup time.
-_COMPRESSION = 1
+_COMPRESSION_LEVEL = 1
 
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
@@ -66,7 +66,7 @@ class Header(Struct, array_like=True, frozen=True, tag=0):
     leapt_ms: int | None = None
 
 
-class _AnyHeader(Struct, array_like=True, frozen=True, tag=0):
+class _HeaderPrefix(Struct, array_like=True, frozen=True, tag=0):
     """The part of the header that is common to all formats."""
 
     format: int
@@ -104,7 +104,7 @@ class End(Struct, array_like=True, frozen=True, tag=3):
 
 
 Chunk = Union[Header, Access, Revoked, Leases, Records, End]
-_header_decoder = msgspec.msgpack.Decoder(_AnyHeader)
+_header_decoder = msgspec.msgpack.Decoder(_HeaderPrefix)
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Chunk)
 
 
@@ -117,49 +117,49 @@ class BackupWriter:
         self._hash = PagedHash()
         self._records: list[Record] = []
         self._records_bytes = 0
-        self._leases = 0
-        self._count = 0
+        self._lease_count = 0
+        self._record_count = 0
         self.size_bytes = 0
 
     def header(
         self, header: Header, access_keys: tuple[AccessKey, ...] = (), revoked: dict[str, int] | None = None
     ) -> None:
-        self._write(_MAGIC_STEM + b"%d\n" % header.format)
-        self._chunk(header)
-        for at in range(0, len(access_keys), _ACCESS_KEYS_PER_CHUNK):
-            self._chunk(Access(access_keys[at : at + _ACCESS_KEYS_PER_CHUNK]))
+        self._write(_MAGIC_PREFIX + b"%d\n" % header.format)
+        self._write_chunk(header)
+        for start in range(0, len(access_keys), _ACCESS_KEYS_PER_CHUNK):
+            self._write_chunk(Access(access_keys[start : start + _ACCESS_KEYS_PER_CHUNK]))
         if revoked:
-            self._chunk(Revoked(revoked))
+            self._write_chunk(Revoked(revoked))
 
     def leases(self, leases: tuple[SavedLease, ...]) -> None:
         """Write all leases. Call exactly once, after the last record."""
         if self._records:
-            self._end_chunk()
-        self._leases += len(leases)
-        for at in range(0, len(leases), _LEASES_PER_CHUNK):
-            self._chunk(Leases(leases[at : at + _LEASES_PER_CHUNK]))
+            self._flush_records()
+        self._lease_count += len(leases)
+        for start in range(0, len(leases), _LEASES_PER_CHUNK):
+            self._write_chunk(Leases(leases[start : start + _LEASES_PER_CHUNK]))
 
     def record(self, record: Record) -> None:
         self._hash.add(record)
-        self._count += 1
+        self._record_count += 1
         self._records.append(record)
         self._records_bytes += len(record.key) + len(record.value) + _RECORD_OVERHEAD_BYTES
         if self._records_bytes >= CHUNK_BYTES:
-            self._end_chunk()
+            self._flush_records()
 
     def end(self, keys: Sequence[WriteKey] = ()) -> End:
         """Write and return the `End` chunk. The caller must sync the file."""
         sha256 = self._sha.digest()
-        end = End(self._leases, self._count, self._hash.digest(), sha256, sign(keys, "file", sha256))
-        self._chunk(end)
+        end = End(self._lease_count, self._record_count, self._hash.digest(), sha256, sign(keys, "file", sha256))
+        self._write_chunk(end)
         return end
 
-    def _end_chunk(self) -> None:
-        self._chunk(Records(tuple(self._records)))
+    def _flush_records(self) -> None:
+        self._write_chunk(Records(tuple(self._records)))
         self._records, self._records_bytes = [], 0
 
-    def _chunk(self, chunk: Chunk) -> None:
-        body = isal_zlib.compress(msgspec.msgpack.encode(chunk), _COMPRESSION)
+    def _write_chunk(self, chunk: Chunk) -> None:
+        body = isal_zlib.compress(msgspec.msgpack.encode(chunk), _COMPRESSION_LEVEL)
         length = len(body).to_bytes(4, "big")
         self._write(length + google_crc32c.value(length + body).to_bytes(4, "big") + body)
 
@@ -177,25 +177,25 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
     """
     sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
-    format = _format_of(magic)
+    format = _parse_magic(magic)
     if not format:
         raise Refused("this file is not a kvstore backup, or its first line is damaged", code="backup_damaged")
-    if not _OLDEST <= format <= FORMAT:
-        raise _unknown_or_damaged(file, format, len(magic))
+    if not _OLDEST_FORMAT <= format <= FORMAT:
+        raise _unknown_format_error(file, format, len(magic))
     sha.update(magic)
     offset = len(magic)
-    hashed = PagedHash()
+    hasher = PagedHash()
     leases = records = 0
     last_key: bytes | None = None
     expected: tuple[type, ...] = (Header,)
     while True:
-        frame, body = _framed(file, offset)
-        chunk: Chunk = _decoded(_decoder, body, offset)
+        frame, body = _read_frame(file, offset)
+        chunk: Chunk = _decode_chunk(_decoder, body, offset)
         if not isinstance(chunk, expected):
-            raise _damaged(offset, f"unexpected {type(chunk).__name__} chunk")
+            raise _damage_error(offset, f"unexpected {type(chunk).__name__} chunk")
         if isinstance(chunk, Header):
             if chunk.format != format:
-                raise _damaged(offset, f"its first line says format {format}, but its header says {chunk.format}")
+                raise _damage_error(offset, f"its first line says format {format}, but its header says {chunk.format}")
             expected = (Access, Revoked, Records, Leases, End)
         elif isinstance(chunk, (Access, Revoked)):
             pass
@@ -205,16 +205,16 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
         elif isinstance(chunk, Records):
             for record in chunk.records:
                 if last_key is not None and record.key <= last_key:
-                    raise _damaged(offset, "its records are out of order")
+                    raise _damage_error(offset, "its records are out of order")
                 last_key = record.key
-                hashed.add(record)
+                hasher.add(record)
             records += len(chunk.records)
-        elif (chunk.leases, chunk.records, chunk.digest) != (leases, records, hashed.digest()):
-            raise _damaged(offset, "its records or leases do not match the final chunk")
+        elif (chunk.leases, chunk.records, chunk.digest) != (leases, records, hasher.digest()):
+            raise _damage_error(offset, "its records or leases do not match the final chunk")
         elif chunk.sha256 != sha.digest() or file.read(1):
-            raise _damaged(offset, "checksum mismatch or trailing data")
+            raise _damage_error(offset, "checksum mismatch or trailing data")
         elif not is_signed(trusted, chunk.signatures, "file", chunk.sha256):
-            raise unauthenticated("the backup file")
+            raise unauthenticated_error("the backup file")
         yield chunk
         if isinstance(chunk, End):
             return
@@ -223,46 +223,46 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
         offset += len(frame) + len(body)
 
 
-def _format_of(magic: bytes) -> int:
+def _parse_magic(magic: bytes) -> int:
     """Return the format number in a magic line, or 0 if the line is invalid."""
-    number = magic.removeprefix(_MAGIC_STEM).removesuffix(b"\n")
-    return int(number) if number.isdigit() and magic == _MAGIC_STEM + b"%d\n" % int(number) else 0
+    number = magic.removeprefix(_MAGIC_PREFIX).removesuffix(b"\n")
+    return int(number) if number.isdigit() and magic == _MAGIC_PREFIX + b"%d\n" % int(number) else 0
 
 
-def _framed(file: BinaryIO, offset: int) -> tuple[bytes, bytes]:
+def _read_frame(file: BinaryIO, offset: int) -> tuple[bytes, bytes]:
     """Return the next chunk's frame header and compressed body. Raises `Refused` (`backup_damaged`)."""
     frame = file.read(_FRAME.size)
     length, checksum = _FRAME.unpack(frame) if len(frame) == _FRAME.size else (CHUNK_BYTES_MAX + 1, 0)
     body = file.read(length) if length <= CHUNK_BYTES_MAX else b""
     if len(body) != length or google_crc32c.value(frame[:4] + body) != checksum:
-        raise _damaged(offset, "truncated chunk or checksum mismatch")
+        raise _damage_error(offset, "truncated chunk or checksum mismatch")
     return frame, body
 
 
-def _decoded(decoder: msgspec.msgpack.Decoder[T], body: bytes, offset: int) -> T:
+def _decode_chunk(decoder: msgspec.msgpack.Decoder[T], body: bytes, offset: int) -> T:
     try:
-        inflated = zlib.decompressobj()
-        data = inflated.decompress(body, CHUNK_BYTES_MAX)
-        if inflated.unconsumed_tail or not inflated.eof or inflated.unused_data:
-            raise _damaged(offset, "oversized or incomplete chunk")
+        decompressor = zlib.decompressobj()
+        data = decompressor.decompress(body, CHUNK_BYTES_MAX)
+        if decompressor.unconsumed_tail or not decompressor.eof or decompressor.unused_data:
+            raise _damage_error(offset, "oversized or incomplete chunk")
         return decoder.decode(data)
     except (zlib.error, msgspec.DecodeError) as error:
-        raise _damaged(offset, str(error)) from error
+        raise _damage_error(offset, str(error)) from error
 
 
-def _unknown_or_damaged(file: BinaryIO, format: int, offset: int) -> Refused:
+def _unknown_format_error(file: BinaryIO, format: int, offset: int) -> Refused:
     """Return the error for an unsupported format number, treating the file as damaged if its header disagrees."""
-    _, body = _framed(file, offset)
-    named = _decoded(_header_decoder, body, offset).format
-    if named != format:
-        return _damaged(offset, f"its first line says format {format}, but its header says {named}")
-    way = "a newer" if format > FORMAT else "an older"
+    _, body = _read_frame(file, offset)
+    header_format = _decode_chunk(_header_decoder, body, offset).format
+    if header_format != format:
+        return _damage_error(offset, f"its first line says format {format}, but its header says {header_format}")
+    suggestion = "a newer" if format > FORMAT else "an older"
     return Refused(
-        f"the backup uses format {format}, but only formats {_OLDEST} to {FORMAT} are supported: restore it with "
-        f"{way} version of kvstore",
+        f"the backup uses format {format}, but only formats {_OLDEST_FORMAT} to {FORMAT} are supported: restore it with "
+        f"{suggestion} version of kvstore",
         code="backup_format_newer" if format > FORMAT else "backup_format_older",
     )
 
 
-def _damaged(offset: int, why: str) -> Refused:
-    return Refused(f"the backup is damaged at offset {offset}: {why}; use another backup", code="backup_damaged")
+def _damage_error(offset: int, reason: str) -> Refused:
+    return Refused(f"the backup is damaged at offset {offset}: {reason}; use another backup", code="backup_damaged")

@@ -40,7 +40,7 @@ FIRST_TERM = 1
 _BATCH_RECORDS = 1000
 _BATCH_BYTES = 8 * 1024 * 1024
 # Temporary key prefix for each lease's last renewal during replay. There may be too many to hold in memory.
-_RENEWED = b"~"
+_RENEWAL_PREFIX = b"~"
 
 
 def first_index(revision: int) -> int:
@@ -52,7 +52,7 @@ def first_index(revision: int) -> int:
     return revision + RESTORED_AHEAD
 
 
-class Restoring:
+class StateBuilder:
     """Populates empty storage. Call the `add_*` methods as needed, then `finish`.
 
     For a point-in-time restore, pass both the base's records and later changes to `apply_changes` instead of
@@ -62,8 +62,8 @@ class Restoring:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._batch = storage.batch()
-        self._in_batch = self._batch_bytes = 0
-        self._last_owner = NODE
+        self._batch_count = self._batch_bytes = 0
+        self._max_owner = NODE
 
     def records(self, records: tuple[Record, ...]) -> None:
         for record in records:
@@ -80,28 +80,28 @@ class Restoring:
 
     def renew(self, renewals: tuple[Renewal, ...]) -> None:
         for renewal in renewals:
-            self._put(_RENEWED + pack_u64(renewal.lease), layout.encode(renewal))
+            self._put(_RENEWAL_PREFIX + pack_u64(renewal.lease), layout.encode(renewal))
 
     def attach(self) -> tuple[PagedHash, dict[int, Renewal | None]]:
         """Attach records to their leases. Returns the records' hash and each such lease's last renewal, if known."""
-        self._write()
-        hashed = PagedHash()
+        self._write_batch()
+        hasher = PagedHash()
         leases: dict[int, Renewal | None] = {}
         for key, packed in self._storage.scan(CURRENT, layout.family_end(CURRENT)):
             record = layout.record_of(key[1:], packed)
-            hashed.add(record)
+            hasher.add(record)
             if record.lease:
                 self._put(ATTACHED + pack_u64(record.lease) + record.key, b"")
                 if record.lease not in leases:
-                    found = self._storage.get(_RENEWED + pack_u64(record.lease))
-                    leases[record.lease] = None if found is None else msgpack.decode(found, type=Renewal)
-        self._batch.delete_range(_RENEWED, layout.family_end(_RENEWED))
-        return hashed, leases
+                    encoded = self._storage.get(_RENEWAL_PREFIX + pack_u64(record.lease))
+                    leases[record.lease] = None if encoded is None else msgpack.decode(encoded, type=Renewal)
+        self._batch.delete_range(_RENEWAL_PREFIX, layout.family_end(_RENEWAL_PREFIX))
+        return hasher, leases
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
         """Add the access keys. Call after `add_leases`, so that the numbers of removed lease owners are not reused."""
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
-        Access({key.name: key for key in keys}, max(self._last_owner, *numbers)).prepare(self._batch, Access({}, 0))
+        Access({key.name: key for key in keys}, max(self._max_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
     def revoked(self, before_s: dict[str, int]) -> None:
         for name, time_s in before_s.items():
@@ -111,7 +111,7 @@ class Restoring:
         for lease in leases:
             record = LeaseRecord(FORMAT, lease.ttl_ms, log_time_ms + lease.remaining_ms, lease.owner)
             self._batch.put(LEASE + pack_u64(lease.id), layout.encode(record))
-            self._last_owner = max(self._last_owner, lease.owner)
+            self._max_owner = max(self._max_owner, lease.owner)
 
     def end(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
@@ -128,7 +128,7 @@ class Restoring:
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
         self._batch.put(M_FORMAT, b"%d" % versions.OLDEST)
-        self._write()
+        self._write_batch()
         self._storage.flush()
 
     def _put(self, key: bytes, value: bytes | None) -> None:
@@ -136,11 +136,11 @@ class Restoring:
             self._batch.delete(key)
         else:
             self._batch.put(key, value)
-        self._in_batch += 1
+        self._batch_count += 1
         self._batch_bytes += len(key) + len(value or b"")
-        if self._in_batch >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
-            self._write()
+        if self._batch_count >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
+            self._write_batch()
 
-    def _write(self) -> None:
+    def _write_batch(self) -> None:
         self._storage.write(self._batch)
-        self._batch, self._in_batch, self._batch_bytes = self._storage.batch(), 0, 0
+        self._batch, self._batch_count, self._batch_bytes = self._storage.batch(), 0, 0

@@ -61,9 +61,9 @@ def group() -> None:
     """
 
 
-def rights_options(command: F) -> F:
+def permission_options(command: F) -> F:
     """Add the options that specify a key's permissions."""
-    prefixes = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
+    prefix_option = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
     for option in (
         click.option("--admin", is_flag=True, help="Allow everything: members, access keys, backups, all records."),
         click.option(
@@ -74,18 +74,18 @@ def rights_options(command: F) -> F:
             help="With --append: allow leases that have at least this much time left. By default, leases are not "
             "allowed.",
         ),
-        prefixes(
+        prefix_option(
             "--append", help="Allow creating these records, but not changing or deleting them. Overrides --write."
         ),
-        prefixes("--write", help="Allow writing these records, but not reading them."),
-        prefixes("--read", help="Allow reading and watching these records."),
-        prefixes("--read-write", help="Allow reading and changing these records."),
+        prefix_option("--write", help="Allow writing these records, but not reading them."),
+        prefix_option("--read", help="Allow reading and watching these records."),
+        prefix_option("--read-write", help="Allow reading and changing these records."),
     ):
         command = option(command)
     return encoding_option(command)
 
 
-class _Rights:
+class _Permissions:
     """Permissions parsed from command-line options."""
 
     def __init__(
@@ -107,7 +107,7 @@ class _Rights:
 
 @group.command()
 @name_argument
-@rights_options
+@permission_options
 @click.option(
     "--certificate",
     is_flag=True,
@@ -145,49 +145,49 @@ def add(
       kvstore access add ops --admin                       add a key for each program, and restart it
       KVSTORE_URL=… kvstore access remove anybody          finally, using the URL for `ops`
     """
-    rights = _Rights(read, write, read_write, append, retention_s, encoding)
+    permissions = _Permissions(read, write, read_write, append, retention_s, encoding)
     secret = "" if certificate or name == ANYBODY else new_secret()
 
     async def create(client: Client) -> Cluster:
-        cluster = await _cluster(client, connection)
-        creating = client.access_add(
+        cluster = await _discover_cluster(client, connection)
+        request = client.access_add(
             name,
-            read=rights.read,
-            write=rights.write,
-            append=rights.append,
-            retention_s=rights.retention_s,
+            read=permissions.read,
+            write=permissions.write,
+            append=permissions.append,
+            retention_s=permissions.retention_s,
             admin=admin,
             secret=secret,
             certificate=certificate,
         )
-        await _made_sure(creating, connection, cluster, Credentials(name, secret))
+        await _confirm_secret(request, connection, cluster, Credentials(name, secret))
         return cluster
 
     cluster = connection.call(create)
     if secret:
         _show_secret(cluster, name, secret, output)
     else:
-        who = "without an access key" if name == ANYBODY else f"with the certificate {name!r}"
-        print_result(output, {"name": name}, f"permissions granted to clients {who}")
+        qualifier = "without an access key" if name == ANYBODY else f"with the certificate {name!r}"
+        print_result(output, {"name": name}, f"permissions granted to clients {qualifier}")
 
 
-async def _cluster(client: Client, connection: Connection) -> Cluster:
+async def _discover_cluster(client: Client, connection: Connection) -> Cluster:
     """Return the cluster with its members' advertised addresses, which are valid on every machine."""
     members = (await client.status()).members
     addresses = tuple(member.client_address for member in members if member.client_address)
-    own = parse_cluster(connection.endpoints)
-    return replace(own, addresses=addresses or own.addresses)
+    configured = parse_cluster(connection.endpoints)
+    return replace(configured, addresses=addresses or configured.addresses)
 
 
-async def _made_sure(
-    creating: Awaitable[object], connection: Connection, cluster: Cluster, credentials: Credentials
+async def _confirm_secret(
+    request: Awaitable[object], connection: Connection, cluster: Cluster, credentials: Credentials
 ) -> None:
     """Await a request that creates a secret. If its outcome is unknown, test the secret by connecting with it.
 
     A request for a cluster's first key cannot simply be retried, because the client that sent it has no key.
     """
     try:
-        await creating
+        await request
     except OutcomeUnknown:
         if not credentials.secret:
             raise
@@ -210,7 +210,7 @@ def _show_secret(cluster: Cluster, name: str, secret: str, output: str) -> None:
 
 @group.command()
 @name_argument
-@rights_options
+@permission_options
 @output_option
 @connection_options
 def change(
@@ -232,19 +232,19 @@ def change(
 
     The change applies to every later request, and cancels watches that need a revoked permission.
     """
-    rights = _Rights(read, write, read_write, append, retention_s, encoding)
+    permissions = _Permissions(read, write, read_write, append, retention_s, encoding)
 
-    async def replace_rights(client: Client) -> None:
+    async def replace_permissions(client: Client) -> None:
         await client.access_change(
             name,
-            read=rights.read,
-            write=rights.write,
-            append=rights.append,
-            retention_s=rights.retention_s,
+            read=permissions.read,
+            write=permissions.write,
+            append=permissions.append,
+            retention_s=permissions.retention_s,
             admin=admin,
         )
 
-    connection.call(replace_rights)
+    connection.call(replace_permissions)
     print_result(output, {"name": name}, f"permissions updated for {name}")
 
 
@@ -291,21 +291,21 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
     if finish and undo:
         raise click.UsageError("--finish and --undo are mutually exclusive")
     if finish or undo:
-        connection.call(lambda client: _end_secret(client, name, older=finish))
+        connection.call(lambda client: _invalidate_secret(client, name, older=finish))
         print_result(output, {"name": name}, f"only the {'new' if finish else 'old'} secret of {name} is now valid")
         return
     secret = new_secret()
 
     async def renew(client: Client) -> Cluster:
-        cluster = await _cluster(client, connection)
-        renewing = client.access_rotate(name, overlap_s=overlap_s, secret=secret)
-        await _made_sure(renewing, connection, cluster, Credentials(name, secret))
+        cluster = await _discover_cluster(client, connection)
+        request = client.access_rotate(name, overlap_s=overlap_s, secret=secret)
+        await _confirm_secret(request, connection, cluster, Credentials(name, secret))
         return cluster
 
     _show_secret(connection.call(renew), name, secret, output)
 
 
-async def _end_secret(client: Client, name: str, *, older: bool) -> None:
+async def _invalidate_secret(client: Client, name: str, *, older: bool) -> None:
     key = next((key for key in await client.access_list() if key.name == name), None)
     if key is None:
         raise Refused(f"there is no access key {name!r}", code="access_key_unknown")
@@ -330,11 +330,11 @@ def list_(encoding: str, output: str, connection: Connection) -> None:
     if not keys:
         say("there are no access keys: every client has full access")
         return
-    print_table(("name", "may read", "may write", "secrets"), [_row(key, encoding) for key in keys])
+    print_table(("name", "may read", "may write", "secrets"), [_key_row(key, encoding) for key in keys])
 
 
-def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
-    def told(prefixes: tuple[bytes, ...]) -> str:
+def _key_row(key: AccessKey, encoding: str) -> tuple[str, ...]:
+    def format_prefixes(prefixes: tuple[bytes, ...]) -> str:
         if key.admin or b"" in prefixes:
             return "everything"
         return " ".join(key_for_people(prefix, encoding) for prefix in prefixes) or "nothing"
@@ -342,11 +342,11 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     ends_ms = max((secret.until_ms for secret in key.secrets), default=0)
     ends = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(ends_ms / 1000))}"
     secrets_told = ends if ends_ms else str(len(key.secrets)) if key.secrets else _WITHOUT_SECRET[key.name == ANYBODY]
-    writes = f"{told(key.write)}{' (admin)' if key.admin else ''}"
+    writes = f"{format_prefixes(key.write)}{' (admin)' if key.admin else ''}"
     if key.append:
         retention = f", kept at least {key.retention_ms / 1000:.0f} s" if key.retention_ms else ""
-        writes += f" (append only: {told(key.append)}{retention})"
-    return key.name, told(key.read), writes, secrets_told
+        writes += f" (append only: {format_prefixes(key.append)}{retention})"
+    return key.name, format_prefixes(key.read), writes, secrets_told
 
 
 @group.command()

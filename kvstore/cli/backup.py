@@ -21,11 +21,11 @@ from click.core import ParameterSource
 from msgspec.structs import asdict
 
 from kvstore.backup.authentication import WriteKey
-from kvstore.backup.changes import Replay, show_time
-from kvstore.backup.directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
+from kvstore.backup.changes import Replay, format_time
+from kvstore.backup.directory import DirectoryReader, DirectoryWriter, PrivateKeyRequired, check_file, open_plaintext
 from kvstore.backup.encryption import Identity
 from kvstore.backup.follow import Follower
-from kvstore.backup.take import back_up_into, back_up_to, noted
+from kvstore.backup.take import back_up_to_file, back_up_to_stream, run_and_report
 from kvstore.cli.nodes.commands import parse_peers, token_option
 from kvstore.cli.shared.logs import server_log
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
@@ -40,7 +40,7 @@ from kvstore.system.files.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
 # Clock skew between machines that is tolerated without a warning.
-_CLOCKS_DIFFER_S = 60
+_CLOCK_SKEW_S_MAX = 60
 # The aliases are recognised so that --force does not replace a link in /dev with a regular file.
 _STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
 # Read a pipe's full capacity, so that a label is never split across reads.
@@ -55,15 +55,15 @@ class Duration(click.ParamType[float]):
     _UNITS_S: ClassVar = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        matched = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", value)
-        if matched is None:
+        match = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", value)
+        if match is None:
             self.fail(
                 f"{value!r} is not a duration; use a positive integer followed by s, m, h or d, such as 7d", param, ctx
             )
-        return int(matched[1]) * self._UNITS_S[matched[2]]
+        return int(match[1]) * self._UNITS_S[match[2]]
 
 
-class Moment(click.ParamType[int]):
+class Timestamp(click.ParamType[int]):
     """An ISO 8601 time with a time zone, converted to Unix milliseconds."""
 
     name = "time"
@@ -193,7 +193,7 @@ def backup(
             "machine"
         )
     if print_write_key:
-        with _disk_may_fail(f"read {file}"):
+        with _handle_os_errors(f"read {file}"):
             key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
         say(f"{key.recipient}:{key.secret}")
     elif check:
@@ -215,48 +215,53 @@ def _follow(
     log = server_log("backup", "auto", "info")
 
     def read_label() -> None:
-        if not (read := os.read(0, _PIPE_BYTES)):
+        if not (data := os.read(0, _PIPE_BYTES)):
             asyncio.get_running_loop().remove_reader(0)
-        for word in read.split():
+        for word in data.split():
             writer.manifest.label = word.decode(errors="replace")
 
     async def run(client: Client) -> None:
         if labels:
             asyncio.get_running_loop().add_reader(0, read_label)
-        following = asyncio.create_task(Follower(client, writer, log, keep_s=keep_s, base_every_s=base_every_s).run())
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, following.cancel)
+        task = asyncio.create_task(Follower(client, writer, log, keep_s=keep_s, base_every_s=base_every_s).run())
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
         log.info("following", directory=path, encrypted=bool(keys))
         with suppress(asyncio.CancelledError):
-            await following
+            await task
 
     advice = "If the disk is full, free some space or lower --keep. The backup resumes when you run the command again"
-    with _disk_may_fail(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
+    with _handle_os_errors(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
         connection.call(run)
 
 
 def _check(file: str, identity: Identity | None, trusted: Sequence[WriteKey], output: str) -> None:
-    with _disk_may_fail(f"read {file}"), _key_may_lack(), progress("MiB") as report:
+    with _handle_os_errors(f"read {file}"), _handle_missing_key(), progress("MiB") as report:
         if file == "-" or not os.path.isdir(file):
-            with _open(file) as opened:
-                made = check_file(opened, identity, trusted)
-            digest = made.digest.hex()
-            document = {"revision": made.revision, "records": made.records, "leases": made.leases, "digest": digest}
-            text = f"{made.records} records and {made.leases} leases at revision {made.revision}, digest {digest}"
+            with _open(file) as stream:
+                result = check_file(stream, identity, trusted)
+            digest = result.digest.hex()
+            document = {
+                "revision": result.revision,
+                "records": result.records,
+                "leases": result.leases,
+                "digest": digest,
+            }
+            text = f"{result.records} records and {result.leases} leases at revision {result.revision}, digest {digest}"
         else:
             reader = DirectoryReader(file, identity, trusted)
             while True:  # retry only if a running follower pruned an old base during the check
                 try:
-                    is_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
+                    content_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
                     break
                 except Refused:
                     before, reader = reader, DirectoryReader(file, identity, trusted)
                     if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
                         raise
             span = reader.spans[-1]  # may be preceded by a 1.0.0 chain
-            document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": is_read}
+            document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": content_read}
             text = "; and ".join(map(str, reader.spans))
-            text += "" if is_read else ". Only hashes were compared: pass --identity to test decryption too"
+            text += "" if content_read else ". Only hashes were compared: pass --identity to test decryption too"
     text += ". It is authentic" if trusted else f". It is {_UNAUTHENTICATED}"
     print_result(output, {"file": file, **document, "authenticated": bool(trusted)}, f"{file} is intact: {text}")
 
@@ -271,23 +276,23 @@ def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, c
     elif os.path.exists(file) and not force:
         raise click.UsageError(f"{file} already exists; choose another name, or pass --force")
     name = "standard output" if is_stream else file
-    with _disk_may_fail(f"write {name}"), progress("MiB") as report:
+    with _handle_os_errors(f"write {name}"), progress("MiB") as report:
 
-        def done(done_bytes: int, all_bytes: int) -> None:
-            report(done_bytes >> 20, all_bytes >> 20)
+        def on_progress(done_bytes: int, total_bytes: int) -> None:
+            report(done_bytes >> 20, total_bytes >> 20)
 
         async def write(client: Client) -> BackupResult:
             if is_stream:
-                return await back_up_into(client, binary_output(), done, keys)
-            return await back_up_to(client, file, overwrite=force, progress=done, keys=keys)
+                return await back_up_to_stream(client, binary_output(), on_progress, keys)
+            return await back_up_to_file(client, file, overwrite=force, progress=on_progress, keys=keys)
 
-        made = connection.call(lambda client: noted(client, write(client)))
-    digest = made.digest.hex()
+        result = connection.call(lambda client: run_and_report(client, write(client)))
+    digest = result.digest.hex()
     text = (
-        f"{name}: {made.records} records and {made.leases} leases at revision {made.revision}, {made.size_bytes} "
+        f"{name}: {result.records} records and {result.leases} leases at revision {result.revision}, {result.size_bytes} "
         f"bytes, digest {digest}"
     )
-    document = {"file": file, **asdict(made), "digest": digest}
+    document = {"file": file, **asdict(result), "digest": digest}
     del document["checksum"]  # only a follower needs it
     if is_stream:
         say(json.dumps(document) if output == "json" else text, err=True)
@@ -296,7 +301,7 @@ def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, c
 
 
 @contextmanager
-def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
+def _handle_os_errors(action: str, advice: str = "") -> Iterator[None]:
     """Convert `OSError` to a user-facing error, and print the notes attached to any exception."""
     try:
         yield
@@ -304,7 +309,7 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
         for note in getattr(error, "__notes__", ()):
             say(note, err=True)
         if isinstance(error, OSError):
-            raise click.ClickException(f"cannot {what}: {error}" + (advice and f". {advice}")) from error
+            raise click.ClickException(f"cannot {action}: {error}" + (advice and f". {advice}")) from error
         raise
 
 
@@ -313,7 +318,7 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
 @click.option(
     "--at",
     "at_ms",
-    type=Moment(),
+    type=Timestamp(),
     help="For a directory: restore the state at this time, such as 2030-01-31T13:00:00Z.",
 )
 @click.option("--revision", type=Integer(0), help="For a directory: restore the state at this revision.")
@@ -425,8 +430,8 @@ def restore(
     except StartupError as error:  # only warn, because restores are urgent
         say(f"warning: {error.message}", err=True)
     with (
-        _disk_may_fail(f"restore {file} to {data_dir}"),
-        _key_may_lack(),
+        _handle_os_errors(f"restore {file} to {data_dir}"),
+        _handle_missing_key(),
         ExitStack() as stack,
         progress("records") as report,
     ):
@@ -436,9 +441,9 @@ def restore(
         if is_directory:
             reader = DirectoryReader(file, keys, trusted)
             source = reader.replay(revision=revision, at_ms=at_ms, chain=chain or 0)
-            source.as_at_end, source.as_at_moment = taken_keys, ignored
+            source.take_keys, source.ignore_later = taken_keys, ignored
         else:
-            source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
+            source = stack.enter_context(open_plaintext(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
             SystemFiles(), SystemRandomSource(), RocksStorage, source, data_dir, name, members, cluster_token or "",
             lambda records: report(records, 0), trusted,
@@ -446,7 +451,7 @@ def restore(
     if not trusted:
         say(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
     ahead_s = restored.made_ms // 1000 - int(time.time())
-    if ahead_s > _CLOCKS_DIFFER_S:
+    if ahead_s > _CLOCK_SKEW_S_MAX:
         say(
             f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
             "it catches up",
@@ -488,11 +493,11 @@ def restore(
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
     # Only the date reveals that an older, validly signed backup was substituted for the latest one.
-    moment = show_time(source.time_ms if isinstance(source, Replay) else restored.made_ms)
-    document |= {"time": moment, "backup_end": moment}
-    text += f" at {moment}"
+    timestamp = format_time(source.time_ms if isinstance(source, Replay) else restored.made_ms)
+    document |= {"time": timestamp, "backup_end": timestamp}
+    text += f" at {timestamp}"
     if isinstance(source, Replay):
-        end = show_time(reader.manifest.chains[-1].time_ms)
+        end = format_time(reader.manifest.chains[-1].time_ms)
         document |= {"backup_end": end, "label": reader.manifest.label, "warnings": source.warnings}
         text += f". The backup ends at {end}"
         for warning in source.warnings:
@@ -507,10 +512,10 @@ def _open(file: str) -> BufferedReader:
 
 
 @contextmanager
-def _key_may_lack() -> Iterator[None]:
+def _handle_missing_key() -> Iterator[None]:
     try:
         yield
-    except KeyNeeded:
+    except PrivateKeyRequired:
         raise click.UsageError("the backup is encrypted: pass the private key file with --identity") from None
 
 
@@ -534,32 +539,34 @@ def verify(output: str, connection: Connection) -> int:
     Exit code 3: some members could not be compared, and the others are the same.
     """
 
-    async def look(client: Client) -> Any:
+    async def compare_replicas(client: Client) -> Any:
         with progress("records") as report:
             return await compare(client, report)
 
-    verified = connection.call(look)
+    result = connection.call(compare_replicas)
     if output == "json":
         print_json(
             {
-                "revision": verified.revision,
-                "agree": verified.agree,
-                "undecided": verified.undecided,
-                "replicas": [_plain(replica) for replica in verified.replicas],
+                "revision": result.revision,
+                "agree": result.agree,
+                "undecided": result.undecided,
+                "replicas": [_replica_json(replica) for replica in result.replicas],
             }
         )
     else:
-        print_table(("node", "address", "records", "digest", "note"), [_row(replica) for replica in verified.replicas])
-        same = "all replicas are the same" if verified.agree else "not all replicas are known to be the same"
-        say(f"{same} at revision {verified.revision}")
-        if verified.undecided:
+        print_table(
+            ("node", "address", "records", "digest", "note"), [_replica_row(replica) for replica in result.replicas]
+        )
+        summary = "all replicas are the same" if result.agree else "not all replicas are known to be the same"
+        say(f"{summary} at revision {result.revision}")
+        if result.undecided:
             say("the replicas are evenly split, so the damaged ones cannot be identified")
-    if verified.agree:
+    if result.agree:
         return 0
-    return DIFFERS if any(replica.differs for replica in verified.replicas) else NOT_COMPARED
+    return DIFFERS if any(replica.differs for replica in result.replicas) else NOT_COMPARED
 
 
-def _plain(replica: ReplicaDigest) -> dict[str, Any]:
+def _replica_json(replica: ReplicaDigest) -> dict[str, Any]:
     return {
         "name": replica.member.name,
         "status": replica.status,
@@ -570,7 +577,7 @@ def _plain(replica: ReplicaDigest) -> dict[str, Any]:
     }
 
 
-def _row(replica: ReplicaDigest) -> tuple[str, ...]:
+def _replica_row(replica: ReplicaDigest) -> tuple[str, ...]:
     member, error = replica.member, ""
     if replica.error is not None:
         error = f": {replica.error.message if replica.status == 'another node' else replica.error.code}"
@@ -605,23 +612,23 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     from kvstore.state.storage.storage import RocksStorage
     from kvstore.system.env import SystemFiles
 
-    with _disk_may_fail(f"inspect {data_dir}"), progress("inspecting"):
-        found = offline.inspect(SystemFiles(), RocksStorage, data_dir, digest=digest)
+    with _handle_os_errors(f"inspect {data_dir}"), progress("inspecting"):
+        info = offline.inspect(SystemFiles(), RocksStorage, data_dir, digest=digest)
     if output == "json":
-        print_json(found)
+        print_json(info)
         return
-    rows = [("node", found["name"]), ("cluster id", found["cluster_id"])]
-    rows += [("ancestor", ancestor) for ancestor in found["ancestors"]]
+    rows = [("node", info["name"]), ("cluster id", info["cluster_id"])]
+    rows += [("ancestor", ancestor) for ancestor in info["ancestors"]]
     rows += [
         (f"member {member['name']}", f"{member['peers']} {'voter' if member['voter'] else 'learner'}")
-        for member in found["members"]
+        for member in info["members"]
     ]
     for part in ("log", "state"):
-        rows += [(f"{part}: {key.replace('_', ' ')}", _text(value)) for key, value in found[part].items()]
+        rows += [(f"{part}: {key.replace('_', ' ')}", _format_value(value)) for key, value in info[part].items()]
     print_table(("property", "value"), rows)
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     return value if isinstance(value, str) else "" if value is None else json.dumps(value)
 
 
@@ -674,15 +681,15 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
         say(f"To continue, type the name of the node, {name}:", err=True)
         if sys.stdin.buffer.readline().strip() != os.fsencode(name):
             raise Refused("not confirmed, so nothing was changed; in a script, pass --yes")
-    with _disk_may_fail(f"recover {data_dir}"), progress("recovering"):
+    with _handle_os_errors(f"recover {data_dir}"), progress("recovering"):
         recovered = offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, data_dir, name)
 
-    def tell(index: int, is_skipped: bool) -> None:
+    def report_entry(index: int, is_skipped: bool) -> None:
         say(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
 
     if replay or skipped:
-        with _disk_may_fail(f"replay the log of {data_dir}"):
-            offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, tell)
+        with _handle_os_errors(f"replay the log of {data_dir}"):
+            offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
     if output == "json":
         print_json(as_json(recovered))
         return

@@ -41,15 +41,15 @@ def status(digest: bool, output: str, connection: Connection) -> int:
     """
     timeout_s = connection.timeout_s if digest else min(_STATUS_TIMEOUT_S, connection.timeout_s)
 
-    async def look(client: Client) -> tuple[Responses, str]:
-        nodes = await _ask_all(client, timeout_s, digest=digest)
+    async def check(client: Client) -> tuple[Responses, str]:
+        nodes = await _fetch_statuses(client, timeout_s, digest=digest)
         knows_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
-        return nodes, await _why_unusable(
+        return nodes, await _unavailable_reason(
             client, nodes
-        ) if knows_leader else f"there is no leader; {_who_responds(nodes)}"
+        ) if knows_leader else f"there is no leader; {_summarize_members(nodes)}"
 
     with progress("hashing") if digest else nullcontext():
-        nodes, why_not = connection.call(look)
+        nodes, reason = connection.call(check)
     if output == "json":
         print_json(
             [
@@ -64,10 +64,12 @@ def status(digest: bool, output: str, connection: Connection) -> int:
             ]
         )
     else:
-        print_table(STATUS_COLUMNS, [_status_row(member, response, _problems(nodes)) for member, response in nodes])
-    if why_not:
-        say(f"the cluster is unavailable: {why_not}", err=True)
-    return UNAVAILABLE if why_not else 0
+        print_table(
+            STATUS_COLUMNS, [_status_row(member, response, _member_problems(nodes)) for member, response in nodes]
+        )
+    if reason:
+        say(f"the cluster is unavailable: {reason}", err=True)
+    return UNAVAILABLE if reason else 0
 
 
 @click.command()
@@ -85,32 +87,32 @@ def health(output: str, connection: Connection) -> int:
     --timeout seconds.
     """
 
-    async def look(client: Client) -> tuple[str, Responses]:
-        why_not = ""
+    async def check(client: Client) -> tuple[str, Responses]:
+        reason = ""
         try:
             await probe_commit(client)
         except KvError as error:
-            why_not = f"cannot commit a write: {error}"
+            reason = f"cannot commit a write: {error}"
         try:
-            nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
+            nodes = await _fetch_statuses(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
-            return why_not or str(error), []
-        return (f"{why_not}; {_who_responds(nodes)}" if why_not else await _why_unusable(client, nodes)), nodes
+            return reason or str(error), []
+        return (f"{reason}; {_summarize_members(nodes)}" if reason else await _unavailable_reason(client, nodes)), nodes
 
-    why_not, nodes = connection.call(look)
-    raised = [alarm for alarm in _alarms(nodes) if alarm.partition(":")[0] in alarms.ADVICE]
-    lines = [f"not healthy: {why_not}" if why_not else f"healthy: {_who_responds(nodes)}"]
-    lines += [f"alarm {alarm}: {alarms.ADVICE[alarm.partition(':')[0]]}" for alarm in raised]
-    result = {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes), "alarms": _alarms(nodes)}
+    reason, nodes = connection.call(check)
+    replica_alarms = [alarm for alarm in _alarms(nodes) if alarm.partition(":")[0] in alarms.ADVICE]
+    lines = [f"not healthy: {reason}" if reason else f"healthy: {_summarize_members(nodes)}"]
+    lines += [f"alarm {alarm}: {alarms.ADVICE[alarm.partition(':')[0]]}" for alarm in replica_alarms]
+    result = {"healthy": not reason, "reason": reason, "problems": _member_problems(nodes), "alarms": _alarms(nodes)}
     print_result(output, result, *lines)
-    return UNAVAILABLE if why_not else 0
+    return UNAVAILABLE if reason else 0
 
 
 def _alarms(nodes: Responses) -> list[str]:
     return sorted({alarm for _, response in nodes if not isinstance(response, KvError) for alarm in response.alarms})
 
 
-async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
+async def _fetch_statuses(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
     """Fetch every member's status. Raises `KvError` if no node responds.
 
     A node may not know that it is lagging, so each gets `_STATUS_TIMEOUT_S` to apply and sync the highest commit index
@@ -119,16 +121,16 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
     wait_s = min(timeout_s, _STATUS_TIMEOUT_S)
     members = (await newest_status(client, leader_timeout=wait_s)).members
 
-    async def ask(member: Member) -> NodeStatus | KvError:
+    async def fetch(member: Member) -> NodeStatus | KvError:
         try:
             return await member_status(client, member, digest=digest, timeout=timeout_s)
         except KvError as error:
             return error
 
-    responses = await asyncio.gather(*map(ask, members))
+    responses = await asyncio.gather(*map(fetch, members))
     committed = max((response.commit_index for response in responses if not isinstance(response, KvError)), default=0)
 
-    async def compared(member: Member, response: NodeStatus | KvError) -> NodeStatus | KvError:
+    async def check_lag(member: Member, response: NodeStatus | KvError) -> NodeStatus | KvError:
         if isinstance(response, KvError) or response.storage_error or response.behind:
             return response
         latest = response
@@ -141,30 +143,30 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
             return msgspec.structs.replace(response, behind=f"it is {committed - latest.applied_index} entries behind")
         return msgspec.structs.replace(response, behind=_STALLED) if latest.durable_index < committed else response
 
-    return list(zip(members, await asyncio.gather(*map(compared, members, responses)), strict=True))
+    return list(zip(members, await asyncio.gather(*map(check_lag, members, responses)), strict=True))
 
 
-def _problems(nodes: Responses) -> dict[str, str]:
+def _member_problems(nodes: Responses) -> dict[str, str]:
     """Return a description of the problem with each unhealthy member, keyed by name."""
     has_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
 
-    def problem(response: NodeStatus | KvError) -> str:
+    def diagnose(response: NodeStatus | KvError) -> str:
         if isinstance(response, KvError):
             return response.message
-        is_cut_off = has_leader and not response.leader
+        is_partitioned = has_leader and not response.leader
         if f"{alarms.DISK_STALLED}:{response.name}" in response.alarms:
             return response.storage_error or _STALLED
-        return response.storage_error or response.behind or ("it has no known leader" if is_cut_off else "")
+        return response.storage_error or response.behind or ("it has no known leader" if is_partitioned else "")
 
-    return {member.name: why for member, response in nodes if (why := problem(response))}
+    return {member.name: problem for member, response in nodes if (problem := diagnose(response))}
 
 
-async def _why_unusable(client: Client, nodes: Responses) -> str:
+async def _unavailable_reason(client: Client, nodes: Responses) -> str:
     """Return why the cluster rejects reads or writes, or an empty string if it accepts both."""
     try:
         await probe_quorum(client)
     except KvError as error:
-        return f"{error}; {_who_responds(nodes)}"
+        return f"{error}; {_summarize_members(nodes)}"
     responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
     failed = sorted(voters & {response.name for response in responses if response.storage_error})
@@ -174,16 +176,16 @@ async def _why_unusable(client: Client, nodes: Responses) -> str:
     return "writes that need space are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
 
 
-def _who_responds(nodes: Responses) -> str:
-    problems = _problems(nodes)
+def _summarize_members(nodes: Responses) -> str:
+    problems = _member_problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
-    silent = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
-    working = [name for name in voters if name not in problems]
-    text = f"{len(working)} of {len(voters)} voters respond"
-    text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
-    text += f" (not {', '.join(silent)})" if silent else ""
-    for name, why in problems.items():
-        text += "" if name in silent else f"; {'' if name in voters else 'learner '}{name}: {why}"
+    unreachable = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
+    healthy = [name for name in voters if name not in problems]
+    text = f"{len(healthy)} of {len(voters)} voters respond"
+    text += " and are up to date" if len(healthy) + len(unreachable) < len(voters) else ""
+    text += f" (not {', '.join(unreachable)})" if unreachable else ""
+    for name, problem in problems.items():
+        text += "" if name in unreachable else f"; {'' if name in voters else 'learner '}{name}: {problem}"
     return text
 
 
@@ -220,8 +222,8 @@ def _remove(name: str, force: bool, output: str, connection: Connection) -> None
     _show_members(f"{name} has left", members, output)
 
 
-def _show_members(what: str, members: tuple[Member, ...], output: str) -> None:
-    print_result(output, as_json(members), f"{what}; members: {', '.join(member.name for member in members)}")
+def _show_members(summary: str, members: tuple[Member, ...], output: str) -> None:
+    print_result(output, as_json(members), f"{summary}; members: {', '.join(member.name for member in members)}")
 
 
 async def remove_member(client: Client, name: str, timeout_s: float, *, force: bool = False) -> tuple[Member, ...]:
@@ -248,13 +250,13 @@ async def remove_member(client: Client, name: str, timeout_s: float, *, force: b
                     return members
             raise
         await client.transfer_leader()
-        await _until_another_leads(client, name, deadline)
+        await _wait_for_new_leader(client, name, deadline)
 
 
-async def _until_another_leads(client: Client, name: str, deadline: float) -> None:
+async def _wait_for_new_leader(client: Client, old_leader: str, deadline: float) -> None:
     while asyncio.get_running_loop().time() < deadline:
-        now = await client.status()
-        if now.leader and now.leader != name:
+        node_status = await client.status()
+        if node_status.leader and node_status.leader != old_leader:
             return
         await asyncio.sleep(_POLL_S)
 
@@ -332,11 +334,11 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
     """
 
     async def transfer(client: Client) -> str:
-        before = (await client.status()).leader
-        if name and before == name:
-            return before
+        old_leader = (await client.status()).leader
+        if name and old_leader == name:
+            return old_leader
         await client.transfer_leader(name)
-        await _until_another_leads(client, before, asyncio.get_running_loop().time() + connection.timeout_s)
+        await _wait_for_new_leader(client, old_leader, asyncio.get_running_loop().time() + connection.timeout_s)
         return (await client.status()).leader
 
     leader = connection.call(transfer)
@@ -345,10 +347,10 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
 
 def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
     if isinstance(response, KvError):
-        what, note = (
+        role, note = (
             ("another node", response.message) if response.code == "wrong_node" else ("unreachable", response.code)
         )
-        return (member.name, member.client_address, what, "", "", "", "", "", "", note)
+        return (member.name, member.client_address, role, "", "", "", "", "", "", note)
     notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in response.alarms), response.digest
     return (
         member.name,

@@ -85,12 +85,12 @@ def console(
 
 
 async def _serve(console: AbstractAsyncContextManager[str]) -> None:
-    ended = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    shutdown = asyncio.Event()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signum, shutdown.set)
     async with console as url:
         say(f"Open the console: {url}")
-        await ended.wait()
+        await shutdown.wait()
 
 
 COMMANDS = (console,)

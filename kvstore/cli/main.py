@@ -63,7 +63,7 @@ _ADVICE_BY_CODE = {
     "upgrade_pending": "Nothing changed. `kvstore status` shows unreachable members and, with --output json, each "
     "member's version.",
 }
-_ADVICE = {
+_ADVICE_BY_CLASS = {
     Unavailable: f"Nothing changed. Check that the nodes are running and listed in {VARIABLES[0]} or --endpoints. "
     "`kvstore status` shows which ones respond. Then try again, or increase --timeout.",
     OutcomeUnknown: "The change may have taken effect. Check before you retry.",
@@ -86,7 +86,7 @@ MODULES = {
 }
 
 
-class Commands(click.Group):
+class LazyGroup(click.Group):
     """Imports command modules on demand, so that `get` does not pay for the imports of `serve`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -97,24 +97,24 @@ class Commands(click.Group):
             if cmd_name in names:
                 try:
                     commands: tuple[click.Command, ...] = importlib.import_module(f"kvstore.cli.{module}").COMMANDS
-                except ModuleNotFoundError as missing:
-                    return _without_package(cmd_name, missing)
+                except ModuleNotFoundError as error:
+                    return _placeholder_command(cmd_name, error)
                 return refuse_broken_text(next(command for command in commands if command.name == cmd_name))
         return None
 
 
-def _without_package(name: str, missing: ModuleNotFoundError) -> click.Command:
+def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.Command:
     """Return a command that only reports the missing package, so that `kvstore --help` can still list it."""
-    error = not_installed(missing)
+    error = not_installed(import_error)
     if error is None:
-        raise missing
+        raise import_error
 
-    def refuse(arguments: tuple[str, ...]) -> None:
+    def fail(arguments: tuple[str, ...]) -> None:
         raise error
 
     return click.Command(
         name,
-        callback=refuse,
+        callback=fail,
         params=[click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED)],
         context_settings={"ignore_unknown_options": True},
         add_help_option=False,
@@ -122,14 +122,14 @@ def _without_package(name: str, missing: ModuleNotFoundError) -> click.Command:
     )
 
 
-def _show_version(context: click.Context, _option: click.Parameter, wanted: bool) -> None:
-    if wanted and not context.resilient_parsing:
+def _show_version(context: click.Context, _option: click.Parameter, value: bool) -> None:
+    if value and not context.resilient_parsing:
         say(f"kvstore {version() or '(run from its source, not installed)'}")
         context.exit()
 
 
 # There is no -h alias, because a script might pass "-h" as a value.
-@click.group(cls=Commands, epilog=EPILOG, context_settings={"max_content_width": 100})
+@click.group(cls=LazyGroup, epilog=EPILOG, context_settings={"max_content_width": 100})
 @click.option(
     "--version",
     is_flag=True,
@@ -169,14 +169,14 @@ def exit_code(error: KvError) -> int:
 
 def show_error(error: KvError) -> None:
     """Print an error, its code and any advice to standard error."""
-    where = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
-    say(f" [{error.code}]{where}: {error.message}", head=click.style("error", fg="red", bold=True), err=True)
-    advice = _ADVICE_BY_CODE.get(error.code, _ADVICE.get(type(error)))
+    location = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
+    say(f" [{error.code}]{location}: {error.message}", head=click.style("error", fg="red", bold=True), err=True)
+    advice = _ADVICE_BY_CODE.get(error.code, _ADVICE_BY_CLASS.get(type(error)))
     if advice:
         say(advice, err=True)
 
 
-def _show_usage(error: click.ClickException) -> None:
+def _show_click_error(error: click.ClickException) -> None:
     """Print a click error, escaped because it may contain user input."""
     text = io.StringIO()
     error.show(text)
@@ -188,9 +188,9 @@ def run(arguments: list[str] | None = None) -> int:
     code = _run(arguments)
     try:
         check_output()
-    except OutputLost as lost:
-        _show_usage(lost)
-        return code or lost.exit_code
+    except OutputLost as error:
+        _show_click_error(error)
+        return code or error.exit_code
     return code
 
 
@@ -201,12 +201,12 @@ def _run(arguments: list[str] | None) -> int:
         show_error(error)
         return exit_code(error)
     except click.ClickException as error:
-        _show_usage(error)
+        _show_click_error(error)
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except OSError as error:  # a file or stream specified by the user is unusable
-        _show_usage(click.ClickException(str(error)))
+        _show_click_error(click.ClickException(str(error)))
         return REFUSED
     except Exception as error:
         missing = not_installed(error) if isinstance(error, ModuleNotFoundError) else None

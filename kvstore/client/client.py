@@ -833,10 +833,10 @@ class Client(Traceable):
         """
         check_callback("progress", progress)
         try:
-            from kvstore.backup.take import back_up_to, noted
+            from kvstore.backup.take import back_up_to_file, run_and_report
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        return await noted(self, back_up_to(self, path, overwrite=overwrite, progress=progress))
+        return await run_and_report(self, back_up_to_file(self, path, overwrite=overwrite, progress=progress))
 
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
         """Return one page of a snapshot of all records. Internal: applications use `backup`.

@@ -16,7 +16,7 @@ from msgspec import Raw, Struct, msgpack
 from kvstore.backup import format as backup
 from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Replay
-from kvstore.backup.restore import FIRST_TERM, Restoring, first_index
+from kvstore.backup.restore import FIRST_TERM, StateBuilder, first_index
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, SkipRevisions
@@ -39,7 +39,7 @@ from kvstore.system.env import Files, RandomSource
 
 
 class Restored(Struct, frozen=True):
-    """`ancestors` begin with the cluster of the backup. `later_keys` and `changed_keys` are `later` and `changed` of
+    """`ancestors` begin with the cluster of the backup. `later_keys` and `changed_keys` are `later_keys` and `changed_keys` of
     `RestoredAccess`."""
 
     ancestors: tuple[str, ...]
@@ -92,7 +92,7 @@ def restore(
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in the directory that it makes, but not the entry of the directory itself.
                 files.sync_dir(f"{data_dir}/state")
-                filling, configuration = Restoring(storage), Configuration.of(members).encode()
+                filling, configuration = StateBuilder(storage), Configuration.of(members).encode()
                 if isinstance(file, Replay):
                     restored = _fill_by_replay(filling, file, configuration, progress)
                 else:
@@ -157,7 +157,9 @@ def _command_time(leapt_ms: int | None) -> object:
     return None if leapt_ms is None else EXTENSION.restored_time(leapt_ms)
 
 
-def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
+def _fill_by_replay(
+    filling: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]
+) -> Restored:
     done = 0
     with closing(replay.read()) as parts:
         for part in parts:
@@ -194,14 +196,14 @@ def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress
         digest,
         replay.log_time_ms,
         access_keys=tuple(key.name for key in keys),
-        later_keys=tuple(access.later),
-        changed_keys=access.changed,
+        later_keys=tuple(access.later_keys),
+        changed_keys=access.changed_keys,
         lacks_admin=bool(keys) and not any(key.admin for key in keys),
     )
 
 
 def _fill(
-    filling: Restoring, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
+    filling: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
 ) -> Restored:
     header: backup.Header | None = None
     access_keys: tuple[AccessKey, ...] = ()

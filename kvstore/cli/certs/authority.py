@@ -24,85 +24,85 @@ CA_DAYS = 10 * 365
 DAYS = 365
 # Added to every node certificate for tunnels, published ports and load balancers, whose addresses are not known in
 # advance. Clients behind them pass `server_name=kvstore`.
-COMMON_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
+DEFAULT_NODE_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
 
 
-class Issued(Struct, frozen=True):
+class CertificatePair(Struct, frozen=True):
     """A certificate and its private key, both as PEM."""
 
     certificate: bytes
     key: bytes
 
 
-def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetime | None = None) -> Issued:
+def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetime | None = None) -> CertificatePair:
     """Create a CA, or renew the one that owns `key`, in which case its certificates stay valid.
 
     Raises `ValueError` if `key` is not a private key.
     """
-    own = _private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
-    key_id = x509.SubjectKeyIdentifier.from_public_key(own.public_key())
+    private_key = _load_private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
+    key_id = x509.SubjectKeyIdentifier.from_public_key(private_key.public_key())
     # Part of the key's hash makes the name unique.
-    name = _name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
+    name = _x509_name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
     builder = (
-        _builder(name, name, own.public_key(), days, now)
+        _builder(name, name, private_key.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(key_id, critical=False)
     )
-    return _signed(builder, own, own)
+    return _sign(builder, private_key, private_key)
 
 
 def issue(
-    authority: Issued,
+    authority: CertificatePair,
     name: str,
     addresses: Sequence[str] | None,
     days: int = DAYS,
     *,
     is_server: bool = False,
     now: datetime | None = None,
-) -> Issued:
+) -> CertificatePair:
     """Issue a node certificate for these host names and IP addresses, or a client certificate if they are None.
 
     With `is_server`, issue one for a server that is not a node. Raises `ValueError` if the CA cannot be parsed.
     """
     ca = x509.load_pem_x509_certificate(authority.certificate)
-    ca_key = _private_key(authority.key)
-    own = ec.generate_private_key(ec.SECP256R1())
+    ca_key = _load_private_key(authority.key)
+    private_key = ec.generate_private_key(ec.SECP256R1())
     usages = [] if is_server else [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
-        _builder(_name(name), ca.subject, own.public_key(), days, now)
+        _builder(_x509_name(name), ca.subject, private_key.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
     )
     if addresses is not None:
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        names = dict.fromkeys((name, *addresses, *(() if is_server else COMMON_NAMES)))
-        builder = builder.add_extension(x509.SubjectAlternativeName(_alternatives(name, names)), critical=False)
-    return _signed(builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False), own, ca_key)
+        names = dict.fromkeys((name, *addresses, *(() if is_server else DEFAULT_NODE_NAMES)))
+        builder = builder.add_extension(x509.SubjectAlternativeName(_alternative_names(name, names)), critical=False)
+    return _sign(builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False), private_key, ca_key)
 
 
-def _alternatives(name: str, names: Iterable[str]) -> list[x509.GeneralName]:
-    found: list[x509.GeneralName] = []
-    for each in names:
+def _alternative_names(name: str, names: Iterable[str]) -> list[x509.GeneralName]:
+    entries: list[x509.GeneralName] = []
+    for host in names:
         try:
-            if each == name:  # always a DNS name, even if the node is called 10.0.0.1
+            if host == name:  # always a DNS name, even if the node is called 10.0.0.1
                 raise ValueError
-            found.append(x509.IPAddress(ipaddress.ip_address(each)))
+            entries.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError:
-            found.append(x509.DNSName(each))
-    return found
+            entries.append(x509.DNSName(host))
+    return entries
 
 
-def _name(name: str) -> x509.Name:
+def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _private_key(key: bytes) -> ec.EllipticCurvePrivateKey:
-    found = serialization.load_pem_private_key(key, password=None)
-    if not isinstance(found, ec.EllipticCurvePrivateKey):
+def _load_private_key(key: bytes) -> ec.EllipticCurvePrivateKey:
+    private_key = serialization.load_pem_private_key(key, password=None)
+    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
         raise ValueError("not an ECDSA key")
-    return found
+    return private_key
 
 
 def _builder(
@@ -120,7 +120,7 @@ def _builder(
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -134,11 +134,11 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _signed(
+def _sign(
     builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer: ec.EllipticCurvePrivateKey
-) -> Issued:
+) -> CertificatePair:
     certificate = builder.sign(signer, hashes.SHA256())
-    return Issued(
+    return CertificatePair(
         certificate.public_bytes(serialization.Encoding.PEM),
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
     )

@@ -25,7 +25,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.cli.certs.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
+from kvstore.cli.certs.authority import CA_DAYS, DAYS, DEFAULT_NODE_NAMES, CertificatePair, issue, new_authority
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.shared.text import print_json, print_result, print_table, say
 from kvstore.client.client import Client
@@ -43,7 +43,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _CA = "ca"
 _RENEW_CA = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
 COLUMNS = ("file", "type", "name", "valid until", "days", "limited by", "addresses")
-_SERVES, _DIALS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+_SERVER_AUTH, _CLIENT_AUTH = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _SECOND = timedelta(seconds=1)
 
 directory_option = click.option(
@@ -98,12 +98,12 @@ def read_certificates(path: Path, authorities: Sequence[Path] = ()) -> list[Cert
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", CryptographyDeprecationWarning)  # non-standard serial numbers are harmless
-            own, *others = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (path, *authorities))
-            found = [_described(path.name, each, [*own, *chain(*others)]) for each in own]
+            bundle, *others = (x509.load_pem_x509_certificates(file.read_bytes()) for file in (path, *authorities))
+            summaries = [_summarize(path.name, cert, [*bundle, *chain(*others)]) for cert in bundle]
     except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
         # Fields are parsed lazily, so accessing them can raise too.
         raise StartupError(f"{path} contains no readable certificate: {error}", code="certificate_unusable") from None
-    return found if found[0].of == "CA" else found[:1]
+    return summaries if summaries[0].of == "CA" else summaries[:1]
 
 
 def read_certificate(path: Path) -> Certificate:
@@ -111,32 +111,32 @@ def read_certificate(path: Path) -> Certificate:
     return read_certificates(path)[0]
 
 
-def _described(file: str, found: x509.Certificate, known: Sequence[x509.Certificate]) -> Certificate:
-    extensions = {type(extension.value): extension.value for extension in found.extensions}
-    alternatives = extensions.get(x509.SubjectAlternativeName, ())
-    usages = extensions.get(x509.ExtendedKeyUsage, (_SERVES, _DIALS))
-    has_names = any(isinstance(each, x509.DNSName) for each in alternatives)
+def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certificate]) -> Certificate:
+    extensions = {type(extension.value): extension.value for extension in cert.extensions}
+    alt_names = extensions.get(x509.SubjectAlternativeName, ())
+    usages = extensions.get(x509.ExtendedKeyUsage, (_SERVER_AUTH, _CLIENT_AUTH))
+    has_names = any(isinstance(entry, x509.DNSName) for entry in alt_names)
     is_ca = x509.BasicConstraints in extensions and extensions[x509.BasicConstraints].ca
-    first = min(_chain_of(found, known), key=_end)
+    first_to_expire = min(_build_chain(cert, known), key=_expiry)
     return Certificate(
         file,
-        "CA" if is_ca else purpose_of(serves=_SERVES in usages, dials=_DIALS in usages, has_names=has_names),
-        _name(found.subject),
-        found.not_valid_before_utc + timedelta(seconds=BACKDATED_S * _name(found.issuer).startswith(OWN_CA)),
-        _end(first),
-        "" if first is found else _name(first.subject),
-        tuple(str(each.value) for each in alternatives),
+        "CA" if is_ca else purpose_of(serves=_SERVER_AUTH in usages, dials=_CLIENT_AUTH in usages, has_names=has_names),
+        _common_name(cert.subject),
+        cert.not_valid_before_utc + timedelta(seconds=BACKDATED_S * _common_name(cert.issuer).startswith(OWN_CA)),
+        _expiry(first_to_expire),
+        "" if first_to_expire is cert else _common_name(first_to_expire.subject),
+        tuple(str(entry.value) for entry in alt_names),
     )
 
 
-def _chain_of(found: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _build_chain(cert: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return a certificate followed by its known issuers. For a renewed CA, use the one that expires last."""
-    path = [found]
+    path = [cert]
     while path[-1].issuer != path[-1].subject:
-        issuers = [each for each in known if each not in path and _has_signed(each, path[-1])]
+        issuers = [issuer for issuer in known if issuer not in path and _has_signed(issuer, path[-1])]
         if not issuers:
             break
-        path.append(max(issuers, key=_end))
+        path.append(max(issuers, key=_expiry))
     return path
 
 
@@ -148,31 +148,31 @@ def _has_signed(issuer: x509.Certificate, signed: x509.Certificate) -> bool:
     return True
 
 
-def _end(certificate: x509.Certificate) -> datetime:
+def _expiry(certificate: x509.Certificate) -> datetime:
     return certificate.not_valid_after_utc
 
 
-def _name(name: x509.Name) -> str:
-    return next((str(each.value) for each in name.get_attributes_for_oid(NameOID.COMMON_NAME)), "")
+def _common_name(name: x509.Name) -> str:
+    return next((str(attribute.value) for attribute in name.get_attributes_for_oid(NameOID.COMMON_NAME)), "")
 
 
-def _write(directory: Path, name: str, issued: Issued) -> None:
+def _write_pair(directory: Path, name: str, pair: CertificatePair) -> None:
     """Write a certificate and its key. The key file is private from the moment it is created."""
-    for ending, data, mode in (("key", issued.key, 0o600), ("pem", issued.certificate, 0o644)):
-        path = directory / f"{name}.{ending}"
-        new = directory / f"{name}.{ending}.new"
-        new.unlink(missing_ok=True)
-        with open(new, "xb", opener=private) as file:
+    for extension, data, mode in (("key", pair.key, 0o600), ("pem", pair.certificate, 0o644)):
+        path = directory / f"{name}.{extension}"
+        temp_path = directory / f"{name}.{extension}.new"
+        temp_path.unlink(missing_ok=True)
+        with open(temp_path, "xb", opener=private) as file:
             file.write(data)
-            os.chmod(file.fileno() if os.chmod in os.supports_fd else new, mode)  # Windows needs the path
+            os.chmod(file.fileno() if os.chmod in os.supports_fd else temp_path, mode)  # Windows needs the path
             file.flush()
             disk.sync(file.fileno())
-        new.replace(path)
+        temp_path.replace(path)
 
 
-def _authority(directory: Path) -> Issued:
+def _load_authority(directory: Path) -> CertificatePair:
     try:
-        return Issued((directory / "ca.pem").read_bytes(), (directory / "ca.key").read_bytes())
+        return CertificatePair((directory / "ca.pem").read_bytes(), (directory / "ca.key").read_bytes())
     except OSError as error:
         raise StartupError(
             f"there is no CA in {directory} ({error.strerror}: {error.filename}): create one with `kvstore certs "
@@ -181,7 +181,7 @@ def _authority(directory: Path) -> Issued:
         ) from None
 
 
-def _is_own_or_unreadable(path: Path) -> bool:
+def _may_overwrite_ca(path: Path) -> bool:
     """Return whether the CA file was created by `certs init`, or is damaged and can be repaired by overwriting it."""
     try:
         return read_certificate(path).name.startswith(OWN_CA)
@@ -189,7 +189,7 @@ def _is_own_or_unreadable(path: Path) -> bool:
         return True
 
 
-def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
+def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
     """Create or renew a certificate, print its file names, and return its addresses.
 
     Raises `StartupError` or `click.UsageError`.
@@ -201,11 +201,11 @@ def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], day
             check_address(f"[{address}]:1" if ":" in address else f"{address}:1")
         except KvError:
             raise click.UsageError(f"--address {address!r} is neither a host name nor an IP address") from None
-    authority = _authority(directory)
-    ca_until = read_certificate(directory / "ca.pem").valid_until
-    if ca_until < datetime.now(UTC):
+    authority = _load_authority(directory)
+    ca_expiry = read_certificate(directory / "ca.pem").valid_until
+    if ca_expiry < datetime.now(UTC):
         raise StartupError(
-            f"the CA in {directory} expired on {ca_until:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA}",
+            f"the CA in {directory} expired on {ca_expiry:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA}",
             code="certificate_expired",
         )
     path, now = directory / f"{name}.pem", datetime.now(UTC)
@@ -216,31 +216,31 @@ def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], day
                 f"{path} is a {old.of} certificate: choose another name for this {kind}; nothing was changed",
                 code="certificate_mismatch",
             )
-        addresses = addresses or tuple(each for each in old.addresses if each not in _given_anyway(old))
+        addresses = addresses or tuple(host for host in old.addresses if host not in _implicit_addresses(old))
         if timedelta(0) < old.made + _SECOND - now < timedelta(minutes=1):
             now = old.made + _SECOND  # `revoke --older` needs distinct issue times, which are in whole seconds
     try:
-        issued = issue(
+        pair = issue(
             authority, name, None if kind == "client" else addresses, days, is_server=kind == "server", now=now
         )
     except ValueError as error:
         raise StartupError(f"the CA in {directory} cannot be used: {error}", code="certificate_unusable") from None
-    _write(directory, name, issued)
-    until = datetime.now(UTC) + timedelta(days=days)
-    where = f", for {', '.join(addresses)}" if addresses else ""
-    say(f"{path} and {name}.key: valid until {min(until, ca_until):%Y-%m-%d}{where}")
-    if ca_until < until:
+    _write_pair(directory, name, pair)
+    expiry = datetime.now(UTC) + timedelta(days=days)
+    suffix = f", for {', '.join(addresses)}" if addresses else ""
+    say(f"{path} and {name}.key: valid until {min(expiry, ca_expiry):%Y-%m-%d}{suffix}")
+    if ca_expiry < expiry:
         say(
             f"the CA expires before this certificate: {_RENEW_CA}. The certificate will then be valid until "
-            f"{until:%Y-%m-%d}",
+            f"{expiry:%Y-%m-%d}",
             err=True,
         )
     return addresses
 
 
-def _given_anyway(certificate: Certificate) -> tuple[str, ...]:
+def _implicit_addresses(certificate: Certificate) -> tuple[str, ...]:
     """Return the addresses that a certificate includes regardless of --address."""
-    return (certificate.name, *(COMMON_NAMES if certificate.of == "node" else ()))
+    return (certificate.name, *(DEFAULT_NODE_NAMES if certificate.of == "node" else ()))
 
 
 @click.group()
@@ -280,7 +280,7 @@ def init(days: int, directory: str) -> None:
             "directory for a new one; nothing was changed",
             code="certificate_unusable",
         )
-    if (path / "ca.pem").exists() and not _is_own_or_unreadable(path / "ca.pem"):
+    if (path / "ca.pem").exists() and not _may_overwrite_ca(path / "ca.pem"):
         raise StartupError(
             f"{path}/ca.pem was not created by this command: renew it where it was issued, or choose an empty "
             "directory for a new CA; nothing was changed",
@@ -290,7 +290,7 @@ def init(days: int, directory: str) -> None:
         authority = new_authority(days, key=key.read_bytes() if key.exists() else None)
     except ValueError as error:
         raise StartupError(f"{key} cannot be used: {error}", code="certificate_unusable") from None
-    _write(path, _CA, authority)
+    _write_pair(path, _CA, authority)
     say(f"{path}/ca.pem: copy it to every node and client")
     say(f"{path}/ca.key: keep it here, with a backup in a safe place. Anyone who has it can issue certificates")
     say("next, create a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
@@ -310,7 +310,7 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
 
     NAME is the node's name, as in `kvstore serve --name`. Only that node should have the private key.
     """
-    if not _make(Path(directory), name, "node", addresses, days):
+    if not _create_or_renew(Path(directory), name, "node", addresses, days):
         say("without --address, only clients on the same machine accept this node", err=True)
     say(
         f"next, copy {name}.pem, {name}.key and ca.pem to the machine that runs {name}, and start the node with "
@@ -329,7 +329,7 @@ def client(name: str, days: int, directory: str) -> None:
     \b
       kvstore certs client shop
     """
-    _make(Path(directory), name, "client", (), days)
+    _create_or_renew(Path(directory), name, "client", (), days)
     say(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set the cluster URL:", err=True)
     say(f"export KVSTORE_URL='kvstore://HOST:PORT?ca={directory}/ca.pem&certificate={directory}/{name}.pem'", err=True)
 
@@ -348,7 +348,7 @@ def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> 
     The certificate only identifies the server to its own clients. It cannot be used to connect to a node or to
     impersonate one.
     """
-    if not _make(Path(directory), name, "server", addresses, days):
+    if not _create_or_renew(Path(directory), name, "server", addresses, days):
         say(f"without --address, only clients that connect to the host {name} accept this server", err=True)
     say(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
 
@@ -367,12 +367,14 @@ def show(directory: str, output: str) -> None:
     now = datetime.now(UTC)
     paths = sorted(Path(directory).glob("*.pem"))
     authorities = [path for path in paths if read_certificate(path).of == "CA"]
-    found = sorted(chain(*(read_certificates(path, authorities) for path in paths)), key=lambda each: each.valid_until)
+    certificates = sorted(
+        chain(*(read_certificates(path, authorities) for path in paths)), key=lambda cert: cert.valid_until
+    )
     if output == "json":
         print_json(
             [
-                {**each._asdict(), "made": each.made.isoformat(), "valid_until": each.valid_until.isoformat()}
-                for each in found
+                {**cert._asdict(), "made": cert.made.isoformat(), "valid_until": cert.valid_until.isoformat()}
+                for cert in certificates
             ]
         )
         return
@@ -380,15 +382,15 @@ def show(directory: str, output: str) -> None:
         COLUMNS,
         [
             (
-                each.file,
-                each.of,
-                each.name,
-                f"{each.valid_until:%Y-%m-%d}",
-                str((each.valid_until - now).days) if each.valid_until > now else "expired",
-                each.ends_with,
-                " ".join(address for address in each.addresses if address not in _given_anyway(each)),
+                cert.file,
+                cert.of,
+                cert.name,
+                f"{cert.valid_until:%Y-%m-%d}",
+                str((cert.valid_until - now).days) if cert.valid_until > now else "expired",
+                cert.ends_with,
+                " ".join(address for address in cert.addresses if address not in _implicit_addresses(cert)),
             )
-            for each in found
+            for cert in certificates
         ],
     )
 
@@ -432,12 +434,18 @@ def revoke(
         before = newest.made if older else max(before, newest.made + _SECOND)
 
     async def run(client: Client) -> None:
-        own = parse_cluster(connection.endpoints).certificate
-        if own and (mine := read_certificate(Path(own))).name == name and mine.made < before:
-            raise Refused(f"{own} is the certificate that this command is using: renew it first, and use --older")
+        client_path = parse_cluster(connection.endpoints).certificate
+        if (
+            client_path
+            and (client_cert := read_certificate(Path(client_path))).name == name
+            and client_cert.made < before
+        ):
+            raise Refused(
+                f"{client_path} is the certificate that this command is using: renew it first, and use --older"
+            )
         status = await client.status()
         for member in status.members:
-            if member.name == name and not force and not await _shows_newer(member.client_address, before):
+            if member.name == name and not force and not await _has_newer_certificate(member.client_address, before):
                 raise Refused(
                     f"{name} is a member and may still be using one of these certificates. If the node is lost, run "
                     f"`kvstore member remove {name}` first. Otherwise renew its certificate, and use --older"
@@ -453,11 +461,11 @@ def revoke(
     print_result(output, {"name": name, "before": before.isoformat()}, text)
 
 
-async def _shows_newer(address: str, before: datetime) -> bool:
+async def _has_newer_certificate(address: str, cutoff: datetime) -> bool:
     """Return whether a node is reachable and presents a certificate issued at or after `cutoff`."""
     try:
         pem = await asyncio.to_thread(ssl.get_server_certificate, split_address(address), timeout=HANDSHAKE_S)
-        return _described("", x509.load_pem_x509_certificate(pem.encode()), ()).made >= before
+        return _summarize("", x509.load_pem_x509_certificate(pem.encode()), ()).made >= cutoff
     except (OSError, ValueError):
         return False
 
@@ -471,12 +479,14 @@ def revoked(output: str, connection: Connection) -> None:
     \b
       kvstore certs revoked
     """
-    found = connection.call(lambda client: client.certificates_revoked())
-    times = {name: datetime.fromtimestamp(before_s, UTC) for name, before_s in found.items()}
+    revocations = connection.call(lambda client: client.certificates_revoked())
+    times = {name: datetime.fromtimestamp(before_s, UTC) for name, before_s in revocations.items()}
     if output == "json":
         print_json([{"name": name, "before": before.isoformat()} for name, before in times.items()])
     else:
-        print_table(("name", "issued before"), [(name, f"{at:%Y-%m-%d %H:%M:%S} UTC") for name, at in times.items()])
+        print_table(
+            ("name", "issued before"), [(name, f"{cutoff:%Y-%m-%d %H:%M:%S} UTC") for name, cutoff in times.items()]
+        )
 
 
 COMMANDS: tuple[click.Command, ...] = (certs,)

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvstore.cli.data.records import bounds
+from kvstore.cli.data.records import parse_range
 from kvstore.cli.shared.options import (
     Connection,
     DataCommand,
@@ -77,10 +77,10 @@ def watch(
     """
     if no_puts and no_deletes:
         raise click.UsageError("--no-puts and --no-deletes together leave nothing to watch")
-    start, stop = bounds(key, end, prefix, encoding)
+    start, stop = parse_range(key, end, prefix, encoding)
 
     async def follow(client: Client) -> None:
-        shown = 0
+        event_count = 0
         async with client.watch(
             start, stop, from_revision=from_revision, future=future, prev=prev, puts=not no_puts, deletes=not no_deletes
         ) as events:
@@ -88,12 +88,12 @@ def watch(
                 say(f"watching from revision {events.next_revision}; press Ctrl-C to stop", err=True)
             async for event in events:
                 if output == "table":
-                    _say_event(event, encoding)
+                    _print_event(event, encoding)
                 else:
                     kind = "delete" if event.deleted else "put"
                     print_json({"type": kind, **as_json(event, encoding)}, on_one_line=True)
-                shown += 1
-                if shown == count or is_output_lost():
+                event_count += 1
+                if event_count == count or is_output_lost():
                     return
 
     connection.call(follow)
@@ -116,15 +116,15 @@ def compact(revision: int | None, output: str, connection: Connection) -> None:
     If a continuous backup has not saved these revisions yet, the command waits for it, for up to a minute.
     """
 
-    async def forget(client: Client) -> int:
-        return (await client.compact(revision)).revision if revision else await forget_history(client)
+    async def run(client: Client) -> int:
+        return (await client.compact(revision)).revision if revision else await compact_all(client)
 
     with progress("compacting (waits for any continuous backup to catch up)"):
-        forgotten = connection.call(forget)
-    print_result(output, {"compacted_revision": forgotten}, f"compacted up to revision {forgotten}")
+        compacted = connection.call(run)
+    print_result(output, {"compacted_revision": compacted}, f"compacted up to revision {compacted}")
 
 
-async def forget_history(client: Client) -> int:
+async def compact_all(client: Client) -> int:
     """Discard all history, and return the compacted revision."""
     revision = 0
     # History is deleted one whole epoch at a time. With concurrent writers, the first request only closes the current
@@ -133,13 +133,13 @@ async def forget_history(client: Client) -> int:
         revision = (await client.range(prefix=b"", limit=1, keys_only=True)).revision
         try:
             await client.compact(revision)
-        except Refused as refusal:
-            if refusal.code != "revision_compacted":  # means that nothing was written since the last compaction
+        except Refused as error:
+            if error.code != "revision_compacted":  # means that nothing was written since the last compaction
                 raise
     return revision
 
 
-def _say_event(event: model.Event, encoding: str) -> None:
+def _print_event(event: model.Event, encoding: str) -> None:
     kind, colour = ("del", "red") if event.record is None else ("put", "green")
     text = key_for_people(event.key, encoding)
     if event.record is not None:

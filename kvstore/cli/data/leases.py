@@ -59,9 +59,9 @@ def revoke(lease: int, output: str, connection: Connection) -> None:
     \b
       kvstore lease revoke 7
     """
-    ended = connection.call(lambda client: client.revoke_lease(lease))
-    text = f"lease {lease} revoked, deleted {ended.count}, revision {ended.revision}"
-    print_result(output, {"revision": ended.revision, "deleted": ended.count}, text)
+    result = connection.call(lambda client: client.revoke_lease(lease))
+    text = f"lease {lease} revoked, deleted {result.count}, revision {result.revision}"
+    print_result(output, {"revision": result.revision, "deleted": result.count}, text)
 
 
 @group.command(name="keep-alive")
@@ -80,15 +80,15 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
     If the lease no longer exists, the exit code is 1. --timeout applies only to the first attempt.
     """
 
-    async def keep(client: Client) -> None:
-        async for kept in kept_alive(client, lease):
-            text = f"{time.strftime('%H:%M:%S')}  lease {lease} renewed for {kept.ttl_ms / 1000:g} s"
-            print_result(output, {"lease": kept.lease, "ttl_ms": kept.ttl_ms}, text)
+    async def renew(client: Client) -> None:
+        async for renewal in kept_alive(client, lease):
+            text = f"{time.strftime('%H:%M:%S')}  lease {lease} renewed for {renewal.ttl_ms / 1000:g} s"
+            print_result(output, {"lease": renewal.lease, "ttl_ms": renewal.ttl_ms}, text)
             if once:
                 return
             check_output(needs_reader=True, advice="The lease is no longer being renewed.")
 
-    connection.call(keep)
+    connection.call(renew)
 
 
 @group.command()
@@ -110,8 +110,8 @@ def show(lease: int, keys: bool, encoding: str, output: str, connection: Connect
             del document["keys"]
         print_json(document)
         return
-    left = f"{status.remaining_ms / 1000:.1f} of {status.ttl_ms / 1000:g} s left"
-    say(f"lease {lease}: {left}, {status.key_count} records")
+    remaining = f"{status.remaining_ms / 1000:.1f} of {status.ttl_ms / 1000:g} s left"
+    say(f"lease {lease}: {remaining}, {status.key_count} records")
     for key in status.keys:
         say(f"  {key_for_people(key, encoding)}")
 

@@ -29,7 +29,7 @@ from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.keys import key_parts
 
 # How long the child may take to exit after a signal before it is killed.
-_END_S = 10.0
+_GRACE_PERIOD_S = 10.0
 # From <linux/prctl.h>.
 _PR_SET_PDEATHSIG = 1
 
@@ -83,98 +83,100 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
-    async def held(client: Client) -> int:
-        ending, lost = _Ending(), asyncio.Event()
+    async def run_with_lock(client: Client) -> int:
+        signals, lost = _SignalForwarder(), asyncio.Event()
         try:
             async with client.lock(key, ttl_s=ttl, wait_s=wait, on_lost=lost.set) as holder:
-                ending.cancels = None
-                return await _run(command, {**os.environ, "KVSTORE_LOCK_TOKEN": str(holder.token)}, lost, ending)
+                signals.waiting_task = None
+                return await _run(command, {**os.environ, "KVSTORE_LOCK_TOKEN": str(holder.token)}, lost, signals)
         except asyncio.CancelledError:
-            if not ending.asked.done():
+            if not signals.received.done():
                 raise  # Ctrl-C
-            return 128 + ending.asked.result()
+            return 128 + signals.received.result()
 
-    return connection.call(held)
+    return connection.call(run_with_lock)
 
 
-class _Ending:
+class _SignalForwarder:
     """Forwards SIGTERM and SIGHUP to the child. Signals ignored at startup, as under nohup, stay ignored."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.asked: asyncio.Future[int] = loop.create_future()
+        self.received: asyncio.Future[int] = loop.create_future()
         """Resolves to the first signal received."""
-        self.cancels = asyncio.current_task()
+        self.waiting_task = asyncio.current_task()
         """The task to cancel if a signal arrives before the lock is acquired."""
         self.process: asyncio.subprocess.Process | None = None
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                loop.add_signal_handler(number, self._ask, number)
+        for signum in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(signum) is not signal.SIG_IGN:
+                loop.add_signal_handler(signum, self._on_signal, signum)
 
-    def _ask(self, number: int) -> None:
-        is_first = not self.asked.done()
+    def _on_signal(self, signum: int) -> None:
+        is_first = not self.received.done()
         if is_first:
-            self.asked.set_result(number)
+            self.received.set_result(signum)
         if self.process is not None:
-            _send(self.process, number)
+            _send_signal(self.process, signum)
         # Cancel only once, because the task still has to leave the lock's queue.
-        elif self.cancels is not None and is_first:
-            self.cancels.cancel()
+        elif self.waiting_task is not None and is_first:
+            self.waiting_task.cancel()
 
 
-async def _run(command: tuple[str, ...], environment: dict[str, str], lost: asyncio.Event, ending: _Ending) -> int:
+async def _run(
+    command: tuple[str, ...], environment: dict[str, str], lost: asyncio.Event, signals: _SignalForwarder
+) -> int:
     """Run the command and return its exit code. The child has always exited when this returns or raises."""
     try:
-        process = await asyncio.create_subprocess_exec(*command, env=environment, preexec_fn=_ends_with_parent())
+        process = await asyncio.create_subprocess_exec(*command, env=environment, preexec_fn=_parent_death_hook())
     except OSError as error:
         raise click.ClickException(f"cannot run {command[0]}: {error}") from error
-    ending.process = process
-    if ending.asked.done():  # the signal arrived before the child existed
-        _send(process, ending.asked.result())
-    ended, loss = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost.wait())
-    ends: tuple[asyncio.Future[Any], ...] = (ended, loss, ending.asked)
+    signals.process = process
+    if signals.received.done():  # the signal arrived before the child existed
+        _send_signal(process, signals.received.result())
+    exited, lock_lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost.wait())
+    waiters: tuple[asyncio.Future[Any], ...] = (exited, lock_lost, signals.received)
     try:
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        if not ended.done() and not ending.asked.done():
+        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        if not exited.done() and not signals.received.done():
             raise Unavailable("the lock was lost, so the command was terminated", code="lock_lost")
     finally:
-        loss.cancel()
-        if not ending.asked.done():
-            _send(process, signal.SIGTERM)
-        await _ended_or_killed(process)
+        lock_lost.cancel()
+        if not signals.received.done():
+            _send_signal(process, signal.SIGTERM)
+        await _wait_or_kill(process)
     assert process.returncode is not None
     # As in a shell: 128 plus the signal.
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
-def _send(process: asyncio.subprocess.Process, number: int) -> None:
+def _send_signal(process: asyncio.subprocess.Process, signum: int) -> None:
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):  # it has just exited
-            process.send_signal(number)
+            process.send_signal(signum)
 
 
-async def _ended_or_killed(process: asyncio.subprocess.Process) -> None:
+async def _wait_or_kill(process: asyncio.subprocess.Process) -> None:
     try:
-        async with asyncio.timeout(_END_S):
+        async with asyncio.timeout(_GRACE_PERIOD_S):
             await process.wait()
     except TimeoutError:
-        _send(process, signal.SIGKILL)
+        _send_signal(process, signal.SIGKILL)
         await process.wait()
 
 
-def _ends_with_parent() -> Callable[[], None] | None:
+def _parent_death_hook() -> Callable[[], None] | None:
     """Return a `preexec_fn` that has the kernel kill the child when this process dies, or None if unsupported."""
     if sys.platform != "linux":
         return None
     # Resolve `prctl` now. Importing or locking between fork and exec can deadlock if another thread held the lock.
     prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
 
-    def ask() -> None:
+    def set_death_signal() -> None:
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
         if os.getppid() != parent:  # the parent died before `prctl` took effect
             os.kill(os.getpid(), signal.SIGKILL)
 
-    return ask
+    return set_death_signal
 
 
 COMMANDS: tuple[click.Command, ...] = (lock,)

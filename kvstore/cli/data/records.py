@@ -79,8 +79,8 @@ def get(
 
     Output to a file or a pipe contains the value's raw bytes. On a terminal, control characters are escaped.
     """
-    name = to_key(key, encoding)
-    record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[call-overload]
+    raw_key = to_key(key, encoding)
+    record = connection.call(lambda client: client.get(raw_key, level=level, revision=revision))  # type: ignore[call-overload]
     if record is None:
         if output == "json":
             print_json(None)
@@ -132,9 +132,9 @@ def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output
     """
     if ttl and lease:
         raise click.UsageError("--ttl and --lease are mutually exclusive")
-    name = to_key(key, encoding)
+    raw_key = to_key(key, encoding)
     data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
-    result = connection.call(lambda client: client.put(name, data, ttl=ttl, lease=lease))
+    result = connection.call(lambda client: client.put(raw_key, data, ttl=ttl, lease=lease))
     print_result(output, {"revision": result.revision}, f"revision {result.revision}")
 
 
@@ -161,8 +161,8 @@ def add(
     A missing key counts as 0. If the sum is out of bounds, or if the value is not a number, nothing changes and the
     exit code is 1.
     """
-    name = to_key(key, encoding)
-    result = connection.call(lambda client: client.add(name, delta, min=lowest, max=highest))
+    raw_key = to_key(key, encoding)
+    result = connection.call(lambda client: client.add(raw_key, delta, min=lowest, max=highest))
     print_result(output, as_json(result), str(result.value))
 
 
@@ -187,13 +187,13 @@ def delete(
 
     At most 25,000 records or 32 MiB are deleted, atomically. For more, add --paged.
     """
-    start, stop = bounds(key, end, prefix, encoding)
+    start, stop = parse_range(key, end, prefix, encoding)
     try:
         result = connection.call(lambda client: (delete_paged if paged else Client.delete)(client, start, stop))
-    except Refused as refusal:
-        if refusal.code != "range_too_large":
+    except Refused as error:
+        if error.code != "range_too_large":
             raise
-        raise Refused(f"{refusal.message}. To delete page by page, add --paged", code=refusal.code) from None
+        raise Refused(f"{error.message}. To delete page by page, add --paged", code=error.code) from None
     document = {"revision": result.revision, "deleted": result.deleted}
     print_result(output, document, f"deleted {result.deleted}, revision {result.revision}")
 
@@ -211,8 +211,8 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
             page = await client.range(start, end, limit=model.SCANNED_MAX)
             if not page.records:
                 return model.DeleteResult(page.revision, deleted)
-            after = key_after(page.records[-1].key)
-            result = await client.delete(start, after)
+            page_end = key_after(page.records[-1].key)
+            result = await client.delete(start, page_end)
         except KvError as error:
             if not deleted:
                 raise
@@ -223,7 +223,7 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
         deleted += result.deleted
         if not page.more:
             return model.DeleteResult(result.revision, deleted)
-        start = after
+        start = page_end
 
 
 @click.command(name="range", cls=DataCommand)
@@ -269,13 +269,13 @@ def range_(
     In JSON, "more" is then true. Continue with --after and the last key. Add the same --revision, so that all pages
     come from the same snapshot.
     """
-    first, stop = bounds(key, end, prefix, encoding)
+    start, stop = parse_range(key, end, prefix, encoding)
     if after is not None:
-        first, stop = _rest(first, stop, to_key(after, encoding), reverse)
+        start, stop = _remaining_range(start, stop, to_key(after, encoding), reverse)
 
     async def read(client: Client) -> model.RangeResult:
         return await client.range(
-            first, stop, limit=limit or model.SCANNED_MAX, revision=revision, keys_only=keys_only,
+            start, stop, limit=limit or model.SCANNED_MAX, revision=revision, keys_only=keys_only,
             count_only=count_only, reverse=reverse, level=level,  # type: ignore[arg-type]
         )  # fmt: skip
 
@@ -298,14 +298,14 @@ def range_(
     say(summary, err=True)
 
 
-def _rest(first: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
+def _remaining_range(start: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
     """Return the bounds of the range that remains after a page ending at `after`. Raises `click.UsageError`."""
     if stop is None:
         raise click.UsageError("--after needs a range rather than a single key: pass END or --prefix")
     if reverse:
-        return first, max(first, min(after, stop) if stop else after)
-    following = max(first, key_after(after))
-    return min(following, stop) if stop else following, stop
+        return start, max(start, min(after, stop) if stop else after)
+    next_key = max(start, key_after(after))
+    return min(next_key, stop) if stop else next_key, stop
 
 
 @click.command(help=txn_text.HELP)
@@ -329,16 +329,16 @@ def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> N
         say(line)
 
 
-def bounds(key: str | None, end: str | None, prefix: bool, encoding: str) -> tuple[bytes, bytes | None]:
+def parse_range(key: str | None, end: str | None, prefix: bool, encoding: str) -> tuple[bytes, bytes | None]:
     """Convert KEY, END and --prefix to `(start, end)` for `Client.range`."""
     if key is None:
         return b"", b""
-    first = to_key(key, encoding)
+    start = to_key(key, encoding)
     if prefix:
         if end is not None:
             raise click.UsageError("END and --prefix are mutually exclusive")
-        return first, model.prefix_end(first)
-    return first, None if end is None else to_key(end, encoding)
+        return start, model.prefix_end(start)
+    return start, None if end is None else to_key(end, encoding)
 
 
 COMMANDS: tuple[click.Command, ...] = (get, put, add, delete, range_, txn)

@@ -160,62 +160,64 @@ _TARGETS = {target.name.lower(): target for target in model.Target}
 def parse(text: bytes) -> model.Txn:
     """Parse a transaction from JSON. Raises `click.UsageError` if it is invalid."""
     try:
-        given = msgspec.json.decode(text, type=_Txn)
-        json.loads(text, object_pairs_hook=_check_names)
-        return _txn(given)
+        spec = msgspec.json.decode(text, type=_Txn)
+        json.loads(text, object_pairs_hook=_reject_duplicate_fields)
+        return _build_txn(spec)
     except (msgspec.DecodeError, RecursionError, ValueError) as error:
         raise click.UsageError(f"not a valid transaction: {error}") from None
 
 
-def _check_names(members: list[tuple[str, object]]) -> None:
+def _reject_duplicate_fields(members: list[tuple[str, object]]) -> None:
     """Reject duplicate fields, because a second "compare" would silently replace the first."""
     if len(dict(members)) < len(members):
         raise msgspec.DecodeError("duplicate field in an object")
 
 
-def _txn(given: _Txn) -> model.Txn:
+def _build_txn(spec: _Txn) -> model.Txn:
     return model.Txn(
-        tuple(_compare(compare) for compare in given.compare),
-        tuple(_operation(operation) for operation in given.success),
-        tuple(_operation(operation) for operation in given.failure),
+        tuple(_build_compare(compare) for compare in spec.compare),
+        tuple(_build_operation(operation) for operation in spec.success),
+        tuple(_build_operation(operation) for operation in spec.failure),
     )
 
 
-def _operation(given: _Operation) -> model.Operation:
-    named = {field: value for field, value in asdict(given).items() if value is not None}
-    if len(named) != 1:
-        what = " and ".join(named) or "nothing"
-        raise click.UsageError(f"expected exactly one of put, delete, range, add, append or txn; got {what}")
-    ((name, fields),) = named.items()
+def _build_operation(spec: _Operation) -> model.Operation:
+    present = {field: value for field, value in asdict(spec).items() if value is not None}
+    if len(present) != 1:
+        actual = " and ".join(present) or "nothing"
+        raise click.UsageError(f"expected exactly one of put, delete, range, add, append or txn; got {actual}")
+    ((name, fields),) = present.items()
     if isinstance(fields, _Txn):
-        return _txn(fields)
-    arguments = {field: _bytes(value) for field, value in asdict(fields).items()}
+        return _build_txn(fields)
+    arguments = {field: _decode_value(value) for field, value in asdict(fields).items()}
     if "ttl" in arguments:
         arguments["lease"] = lease_of(arguments["lease"], arguments.pop("ttl"))
     return _OPERATIONS[name](**arguments)
 
 
-def _compare(given: _Compare) -> model.Compare:
-    target, relation = _TARGETS.get(given.target), _RELATIONS.get(given.relation)
+def _build_compare(spec: _Compare) -> model.Compare:
+    target, relation = _TARGETS.get(spec.target), _RELATIONS.get(spec.relation)
     if target is None:
-        raise click.UsageError(f"unknown target {given.target!r}; use one of {', '.join(_TARGETS)}")
+        raise click.UsageError(f"unknown target {spec.target!r}; use one of {', '.join(_TARGETS)}")
     if relation is None:
-        raise click.UsageError(f"unknown relation {given.relation!r}; use one of {' '.join(_RELATIONS)}")
-    return model.Compare(_bytes(given.key), target, relation, _bytes(given.operand), _bytes(given.end))
+        raise click.UsageError(f"unknown relation {spec.relation!r}; use one of {' '.join(_RELATIONS)}")
+    return model.Compare(
+        _decode_value(spec.key), target, relation, _decode_value(spec.operand), _decode_value(spec.end)
+    )
 
 
-def _bytes(given: Any) -> Any:
+def _decode_value(value: Any) -> Any:
     """Decode base64 and UUIDs, and convert a list to a tuple. Return other values unchanged."""
-    if isinstance(given, list):
-        return tuple(map(_bytes, given))
-    if isinstance(given, _Part):
-        return given.uuid if given.base64 is None else _bytes(Base64(given.base64))
-    if not isinstance(given, Base64):
-        return given
+    if isinstance(value, list):
+        return tuple(map(_decode_value, value))
+    if isinstance(value, _Part):
+        return value.uuid if value.base64 is None else _decode_value(Base64(value.base64))
+    if not isinstance(value, Base64):
+        return value
     try:
-        return base64.b64decode(given.base64, validate=True)
+        return base64.b64decode(value.base64, validate=True)
     except (ValueError, binascii.Error) as error:
-        raise click.UsageError(f"{given.base64!r} is not base64: {error}") from None
+        raise click.UsageError(f"{value.base64!r} is not base64: {error}") from None
 
 
 # --- results ----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 
 from kvstore.backup.access import RestoredAccess
-from kvstore.backup.restore import Restoring
+from kvstore.backup.restore import StateBuilder
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.state import machine
 from tests.campaigns.simulation.faults.mutants import Patches
@@ -36,7 +36,9 @@ PROTECTIONS: dict[str, Callable[[Patches], None]] = {
         (_SEE, f"if self._newest and not predates_restore(None):\n        return\n    {_SEE}"),
     ),
     # Restored leases belong to no access key.
-    "owners": lambda patches: patches.rewrite(Restoring, "add_leases", ("remaining_ms, lease.owner)", "remaining_ms)")),
+    "owners": lambda patches: patches.rewrite(
+        StateBuilder, "add_leases", ("remaining_ms, lease.owner)", "remaining_ms)")
+    ),
 }
 
 if __name__ == "__main__":

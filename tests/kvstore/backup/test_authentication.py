@@ -64,7 +64,9 @@ def owner(site: Site, capsys: pytest.CaptureFixture[str]) -> Owner:
 
 async def write_file(site: Site, name: str, *keys: str) -> Path:
     path = site.path / name
-    await take.back_up_to(site.kv, path, overwrite=True, progress=lambda *_: None, keys=[*map(WriteKey.parse, keys)])
+    await take.back_up_to_file(
+        site.kv, path, overwrite=True, progress=lambda *_: None, keys=[*map(WriteKey.parse, keys)]
+    )
     return path
 
 
@@ -190,13 +192,13 @@ async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planted = owner.encrypt((await write_file(site, "plain")).read_bytes())
-    sync = take.sync_directory_of
+    sync = take.sync_parent_directory
 
     def plant(name: str, dir_fd: int) -> None:
         (site.backups / name).write_bytes(planted)
         sync(name, dir_fd)
 
-    monkeypatch.setattr(take, "sync_directory_of", plant)
+    monkeypatch.setattr(take, "sync_parent_directory", plant)
     await site.catch_up(owner.key)
     owner.refuses(site.backups, "base is damaged")
     owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
@@ -211,7 +213,7 @@ async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, 
     with closing(DirectoryWriter(str(site.backups), [WriteKey.parse(owner.key)])) as writer:
         link.unlink(missing_ok=True)
         link.symlink_to(victim)
-        writer.begin_base()
+        writer.start_base()
         with pytest.raises(OSError, match="symbolic links"):
             writer.remove_unused() if segment == 1 else writer.append(Step(1, 0, 0, 0, 0, (), (), None))
     assert victim.read_bytes() == content
@@ -225,8 +227,8 @@ async def test_the_follower_does_not_follow_a_symlink_that_replaces_its_director
         site.backups.rename(site.path / "moved")
         site.backups.symlink_to(victim)
         writer.remove_unused()
-        _, name = writer.begin_base()
-        await take.back_up_to(site.kv, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None)
+        _, name = writer.start_base()
+        await take.back_up_to_file(site.kv, name, dir_fd=writer.dir_fd, overwrite=True, progress=lambda *_: None)
         writer.append(Step(1, 0, 0, 0, 0, (), (), None))
         with pytest.raises(OSError, match="moved or replaced"):
             writer.commit()

@@ -20,7 +20,7 @@ from kvstore import Client, Put, Refused
 from kvstore.backup import directory as backup_directory
 from kvstore.backup import follow as backup_follower
 from kvstore.backup.authentication import WriteKey
-from kvstore.backup.changes import Replay, show_time
+from kvstore.backup.changes import Replay, format_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
 from kvstore.backup.format import BackupWriter, Header
@@ -60,7 +60,7 @@ class Site:
         with self.following(*keys, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
 
             async def has_all() -> bool:
-                return await follower.poll() and follower._making is None
+                return await follower.poll() and follower._pending_base is None
 
             await until(has_all, PATIENCE_S, "the follower has caught up", 0)
 
@@ -87,7 +87,7 @@ class Site:
 
 @pytest.fixture
 def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_follower, "_NOTE_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
+    monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
     monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # no compaction waits for them
@@ -252,7 +252,7 @@ async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pyte
         (restore, 2, "--identity"),
         ((*restore, "--at", "2030-01-31T13:00:00"), 2, "no time zone"),
         ((*restore, "--at", "2020-01-31T13:00:00Z"), 1, "It can restore revisions 1 to 2"),
-        ((*restore, "--at", show_time(site.reader().spans[0].last_ms), *identity), 0, "2 records"),
+        ((*restore, "--at", format_time(site.reader().spans[0].last_ms), *identity), 0, "2 records"),
     )
     for arguments, code, text in cases:
         assert run(list(arguments)) == code
@@ -334,7 +334,7 @@ async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monke
     await site.catch_up()
     monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=kvstore.Unavailable("too slow")))
     monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
-    monkeypatch.setattr(backup_follower, "_NOTE_S", 0)
+    monkeypatch.setattr(backup_follower, "_REPORT_INTERVAL_S", 0)
     with site.following(base_every_s=0) as follower:
         for _ in range(6):
             await follower.poll()

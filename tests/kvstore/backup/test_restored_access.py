@@ -97,7 +97,7 @@ async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Si
     await site.kv.access_remove("stolen")
     with site.following() as follower, patch.object(backup_follower, "back_up_to", lambda *_, **__: asyncio.Future()):
         assert [await follower.poll() for _ in range(2)] == [False, True]
-        await follower.stop_base()
+        await follower.cancel_base()
     assert site.restore(revision=revision)[0].access_keys == ("ops",)
 
 
@@ -125,7 +125,7 @@ def after(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
     """Return the key of a restore whose moment has the first state."""
     access = RestoredAccess()
     for number, key in enumerate(states):
-        access.see(SavedAccess((key,), {}), 1000 * number, lambda name, is_first=not number: is_first)  # type: ignore[misc]
+        access.observe(SavedAccess((key,), {}), 1000 * number, lambda name, is_first=not number: is_first)  # type: ignore[misc]
     return access.keys(log_time_ms)[0]
 
 

@@ -93,7 +93,7 @@ async def test_a_restart_and_a_compaction_are_no_rollback(machine: Machine) -> N
 
 async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower's last poll was before the copy's end, and its base after it."""
-    back_up_to, may_begin = backup_follower.back_up_to, asyncio.Event()
+    back_up_to, may_begin = backup_follower.back_up_to_file, asyncio.Event()
 
     async def late(*arguments: object, **options: object) -> object:
         await may_begin.wait()
@@ -106,8 +106,8 @@ async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypa
         await follower.poll()
         await machine.transfer("lost")
         may_begin.set()
-        assert follower._making is not None
-        await follower._making.task
+        assert follower._pending_base is not None
+        await follower._pending_base.task
     machine.roll_back()
     async with machine.running() as follower._client:
         await machine.transfer(*"xy")

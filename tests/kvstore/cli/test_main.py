@@ -418,7 +418,7 @@ async def test_a_cluster_that_cannot_write_is_reported_as_unusable() -> None:
         return model.Member(name, "h:1", "h:2", "", True), msgspec.structs.replace(status, **more)
 
     async def why_not(*nodes: tuple[model.Member, model.NodeStatus]) -> str:
-        return await cluster._why_unusable(cast(Client, Reading()), list(nodes))
+        return await cluster._unavailable_reason(cast(Client, Reading()), list(nodes))
 
     full = {"storage_error": "no space left on device"}
     assert await why_not(node("n1"), node("n2"), node("n3", **full)) == ""
@@ -456,10 +456,10 @@ def test_invalid_arguments_are_reported_as_wrong_usage(
 
 
 async def test_a_command_that_does_not_end_in_time_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "_END_S", 0.2)
+    monkeypatch.setattr(locks, "_GRACE_PERIOD_S", 0.2)
     command = ("sh", "-c", f"trap '' TERM; echo $$ > {tmp_path}/pid; exec sleep 30")
     for is_lost in (True, False):
-        lost, ending = asyncio.Event(), locks._Ending()
+        lost, ending = asyncio.Event(), locks._SignalForwarder()
         ending.cancels = None
         running = asyncio.ensure_future(locks._run(command, dict(os.environ), lost, ending))
         async with asyncio.timeout(PATIENCE_S):

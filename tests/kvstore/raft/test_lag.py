@@ -83,4 +83,4 @@ class Nodes:
     ],
 )
 async def test_health_counts_only_the_voters_that_do_their_part(nodes: Nodes, said: str) -> None:
-    assert commands._who_responds(await commands._ask_all(cast(Any, nodes), 0.01)).startswith(said)
+    assert commands._summarize_members(await commands._fetch_statuses(cast(Any, nodes), 0.01)).startswith(said)

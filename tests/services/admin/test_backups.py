@@ -174,7 +174,7 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
         await machine.saved()
     write_keys = Identity(str(machine.folder / KEYS)).write_keys[:1]
     with closing(DirectoryWriter(str(machine.generation / "store"), write_keys)) as writer:
-        writer.begin_chain((99, 0), now_ms(), 0)  # the machine dies before this chain has a base
+        writer.start_chain((99, 0), now_ms(), 0)  # the machine dies before this chain has a base
         writer.commit()
     restore_anew()
 
@@ -363,7 +363,7 @@ def write_manifest(generation: Path, days_ago: float) -> None:
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
         writer.manifest.chains.clear()
-        writer.begin_chain((1, 0), time_ms, 0)
+        writer.start_chain((1, 0), time_ms, 0)
         writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
         writer.commit()
 

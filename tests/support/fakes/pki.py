@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvstore.cli.certs import authority
-from kvstore.cli.certs.authority import Issued, issue, new_authority
+from kvstore.cli.certs.authority import CertificatePair, issue, new_authority
 from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, node_contexts
 from kvstore.system.tls.transport import Tls
 
@@ -41,7 +41,7 @@ class Pki:
         self.write("elsewhere", issue(self.authority, "elsewhere", [], is_server=True))
         self.write("shop", issue(self.authority, "shop", None))
 
-    def write(self, name: str, issued: Issued) -> None:
+    def write(self, name: str, issued: CertificatePair) -> None:
         (self.path / f"{name}.pem").write_bytes(issued.certificate)
         key = self.path / f"{name}.key"
         key.touch(0o600)
@@ -53,17 +53,19 @@ class Pki:
         keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("root", "issuing", "sibling")}
         for name, key in keys.items():
             days = root_days if name == "root" else 3650
-            ca = authority._signed(
-                authority._builder(authority._name(name), authority._name("root"), key.public_key(), days, None)
+            ca = authority._sign(
+                authority._builder(
+                    authority._x509_name(name), authority._x509_name("root"), key.public_key(), days, None
+                )
                 .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-                .add_extension(authority._usage(signs_certificates=True), critical=True),
+                .add_extension(authority._key_usage(signs_certificates=True), critical=True),
                 key,
                 keys["root"],
             )
             self.write(name, ca)
             for who in ("n1", "n2", "shop"):
                 leaf = issue(ca, who, None if who == "shop" else [])
-                self.write(f"{who}-{name}", Issued(leaf.certificate + ca.certificate, leaf.key))
+                self.write(f"{who}-{name}", CertificatePair(leaf.certificate + ca.certificate, leaf.key))
                 self.write(f"{who}-{name}-alone", leaf)
         (self.path / "both.pem").write_text(
             "".join((self.path / f"{ca}.pem").read_text() for ca in ("issuing", "root"))

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import kvstore
 from kvstore import Put
 from kvstore.backup.authentication import WriteKey
-from kvstore.backup.changes import show_time
+from kvstore.backup.changes import format_time
 from kvstore.backup.directory import DirectoryReader, Span
 from kvstore.protocol.model import RESTORED_AHEAD
 from tests.campaigns.chaos.features.base import Feature, Program, Site
@@ -226,7 +226,7 @@ class Restores(Feature):
     async def restore_to_a_time(self) -> bool:
         era, span = await self._some_chain()
         at_ms = self.chance.randint(span.first_ms, span.last_ms)
-        revision = await self._restore(era, "--at", show_time(at_ms))
+        revision = await self._restore(era, "--at", format_time(at_ms))
         if revision is None:
             return False
         at, written = at_ms / 1000, [stamp for stamp in self._written if stamp.era == era]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore import Refused
-from kvstore.backup.restore import Restoring
+from kvstore.backup.restore import StateBuilder
 from kvstore.protocol import limits
 from kvstore.protocol.model import (
     AccessKey,
@@ -126,7 +126,7 @@ def test_a_limit_that_could_not_be_kept_is_refused(node: Setup) -> None:
 
 def test_a_restored_store_keeps_the_limit() -> None:
     key, disk = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS), MemoryDisk()
-    restoring = Restoring(storage := disk.open("state"))
+    restoring = StateBuilder(storage := disk.open("state"))
     restoring.access((key,))
     restoring.end(1, 1, b"")
     assert Access.load(storage).by_name == {"shop": key}

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 import kvstore
 from kvstore import unstable
 from kvstore.cli.certs import authority
-from kvstore.cli.certs.authority import Issued, issue, new_authority
+from kvstore.cli.certs.authority import CertificatePair, issue, new_authority
 from kvstore.cli.main import run
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused, StartupError
@@ -86,10 +86,10 @@ def below_intermediate(pki: Pki, days: int) -> None:
     """Give n1 a certificate for a year, from an intermediate CA that is valid for some days."""
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
     made = [
-        authority._signed(
-            authority._builder(authority._name(name), authority._name("root"), key.public_key(), valid, None)
+        authority._sign(
+            authority._builder(authority._x509_name(name), authority._x509_name("root"), key.public_key(), valid, None)
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-            .add_extension(authority._usage(signs_certificates=True), critical=True),
+            .add_extension(authority._key_usage(signs_certificates=True), critical=True),
             key,
             keys[0],
         )
@@ -97,7 +97,7 @@ def below_intermediate(pki: Pki, days: int) -> None:
     ]
     leaf = issue(made[1], "n1", [])
     pki.write("ca", made[0])
-    pki.write("n1", Issued(leaf.certificate + made[1].certificate, leaf.key))
+    pki.write("n1", CertificatePair(leaf.certificate + made[1].certificate, leaf.key))
 
 
 # --- purposes ---------------------------------------------------------------------------------------------------------
@@ -238,7 +238,7 @@ def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
 async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed(tmp_path: Path, own: Pki) -> None:
     ca, both = own.path / "ca.pem", own.authority.certificate + (own.path / "stranger.pem").read_bytes()
     ca.write_bytes(both)
-    stranger = Issued((own.path / "stranger.pem").read_bytes(), (own.path / "stranger.key").read_bytes())
+    stranger = CertificatePair((own.path / "stranger.pem").read_bytes(), (own.path / "stranger.key").read_bytes())
     own.write("guest", issue(stranger, "guest", None))
     async with (
         node(tmp_path, own.files("n1")) as cluster,
@@ -316,10 +316,10 @@ def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(o
 def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
     own.write_below_a_root(root_days=2)
     key = ec.generate_private_key(ec.SECP256R1())
-    without_root = authority._builder(authority._name("x"), authority._name("y"), key.public_key(), 9, None)
+    without_root = authority._builder(authority._x509_name("x"), authority._x509_name("y"), key.public_key(), 9, None)
     is_ca = x509.BasicConstraints(ca=True, path_length=None)
     with (own.path / "both.pem").open("ab") as file:  # with this CA, OpenSSL ends each chain at the first one it knows
-        file.write(authority._signed(without_root.add_extension(is_ca, critical=True), key, key).certificate)
+        file.write(authority._sign(without_root.add_extension(is_ca, critical=True), key, key).certificate)
     assert node_contexts(own.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
 
 

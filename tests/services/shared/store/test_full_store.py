@@ -13,7 +13,7 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
-from kvstore.cli.data.history import forget_history
+from kvstore.cli.data.history import compact_all
 from kvstore.unstable import JobRun
 from services.shared.serving.app import operators_app
 from services.shared.store.owners import Service
@@ -51,7 +51,7 @@ async def fill(store: kvstore.Client, reserve: bool = False) -> None:
 async def make_room(store: kvstore.Client) -> None:
     """As an operator does it."""
     await store.delete_prefix(JUNK)
-    await forget_history(store)
+    await compact_all(store)
 
     async def is_over() -> bool:
         return not (await store.status()).alarms
