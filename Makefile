@@ -109,7 +109,7 @@ check: lint
 	@$(BIN)/python -m tests.affected $(NEAR)
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
-# once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
+# once than cores.
 # If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SELECTED := $(if $(LONG_TESTS),-m '')
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED)
@@ -121,8 +121,8 @@ test: $(VENV)/installed-to-test
 	@test -n "$(LONG_TESTS)" || echo "Tests marked slow have not run. To run all: make verify NAME=test-long"
 
 _clusters:
-	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"
-	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/campaigns/simulation
+	@echo "pytest, four at a time: clusters and simulation. Meanwhile: lint"
+	@$(BIN)/python -m pytest -n 4 $(SHARED) tests/cluster tests/campaigns/simulation
 
 # Without this, each worker of pytest would compile all tests.
 _compile-tests:

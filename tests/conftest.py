@@ -49,6 +49,7 @@ pytest.register_assert_rewrite("tests.kvstore.state.access.access_rights", "test
 _LONGEST = (
     "test_in_chromium.py",
     "test_slice.py",
+    "test_damage.py",
     "test_own_shop.py",
     "test_sigkill.py",
     "test_under_load.py",
