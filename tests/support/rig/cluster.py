@@ -13,13 +13,15 @@ of all nodes are printed.
 from __future__ import annotations
 
 import asyncio
+import functools
+import itertools
 import os
 import random
 import resource
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -49,14 +51,23 @@ Main = str
 COMMAND: Main = "kvstore.cli.main"
 
 
+@functools.cache
+def _port_sequence(pid: int) -> Iterator[int]:
+    """Return the ports that this process tries, in a random cycle. A port looks free until its program has started,
+    so it must not come up again soon, either here or in another pytest worker."""
+    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    ports = range(10_000 + worker, max(ephemeral, 20_000), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+    return itertools.cycle(random.SystemRandom().sample(ports, len(ports)))
+
+
 def free_ports(count: int) -> list[int]:
     """Return ports on which nothing listens now. All are held until all are found, so they differ.
 
     They are below the ports that the system gives to outgoing connections. Otherwise a client that keeps dialling a
     dead node's port could get that port itself, connect to itself, and prevent the node from coming back.
     """
-    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    candidates = random.SystemRandom().sample(range(10_000, max(ephemeral, 20_000)), 1000)
+    candidates = itertools.islice(_port_sequence(os.getpid()), 1000)
     sockets: list[socket.socket] = []
     try:
         for port in candidates:
