@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import micro
-from bench.commands import catalogue, compare, core, crowd, http, redis_gateway, sale, scale_out, summary, tail, visit
+from bench.commands import catalogue, compare, core, crowd, redis_gateway, sale, scale_out, summary, visit
 from bench.commands.core import Options
 from bench.common.arguments import absolute
 from bench.common.exits import exit_code

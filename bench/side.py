@@ -14,19 +14,14 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench.commands import http
-from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS, USERS
-from bench.commands.http import _rounds
+from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS
 from bench.common.cluster import MeasuredCluster, prepare
 from bench.common.exits import exit_code
 from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
-from bench.sale.orders import Workload
 from bench.sale.shop import OurShop
 from bench.store import load, workloads
 from bench.visit import measure as visit
-from bench.web.shop import OurService
-from bench.web.wrk import Wrk
 
 # The options of each kind of sale.
 _SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}

@@ -7,7 +7,6 @@ workload, and their order alternates. Each round gives one ratio. The median of 
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -20,20 +19,16 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench.commands import http, report
+from bench.commands import report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.processes import run_tool
 from bench.common.results import BenchError, Machine, Measurement, write_json
 from bench.peers.etcd import Durations, Etcd
-from bench.peers.web.fastapi import FastApi
 from bench.sale import measure as sale
-from bench.sale.orders import Workload
 from bench.store.load import Point
 from bench.store.workloads import Kind
 from bench.visit import measure as visit
-from bench.web import people
-from bench.web.wrk import Wrk
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 

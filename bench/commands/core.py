@@ -6,7 +6,6 @@ The other rounds measure only what the README's table needs, which shows the med
 
 from __future__ import annotations
 
-import os
 import secrets
 import sys
 import tempfile
@@ -27,8 +26,6 @@ from bench.common.cluster import MeasuredCluster, leader_of, prepare
 from bench.common.processes import run_tool
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
 from bench.peers.etcd import Durations, Etcd
-from bench.peers.postgres import Postgres
-from bench.peers.redis import Redis
 from bench.store import load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind

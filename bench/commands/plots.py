@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import LogLocator
 
-from bench.commands.tail import Tail
 from bench.common.results import Measurement
 from bench.crowd import figures as crowd
 from bench.crowd.measure import Result
-from bench.store.paced import Latencies
 from bench.store.workloads import Kind
 
 _WIDTH_INCHES = 10

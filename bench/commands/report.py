@@ -9,7 +9,6 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.common.results import Machine, Measurement, Report, merge_rounds
-from bench.sale.orders import Workload
 
 OURS = "kvstore (3 nodes)"
 GIVEN = "kvstore (at the given endpoints)"

@@ -20,7 +20,7 @@ from bench.common import machine, markdown
 from bench.common.arguments import absolute, between, some_of
 from bench.common.results import BenchError, Measurement, write_json
 from bench.peers.web import sale as peer
-from bench.sale import cores, orders
+from bench.sale import orders
 from bench.sale.measure import BUYERS, Run, measure
 from bench.sale.shop import OurShop
 from bench.sale.system import SaleSystem
@@ -147,7 +147,6 @@ def run(options: argparse.Namespace, console: Console) -> int:
     if result.measurements:
         say(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
         say(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
-        say(f"\n{cores.describe([one for one in result.measurements if one.system == chosen[0].name])}")
         say(report.noise(result.measurements))
         write_json(options.json, result, console)
     return 0

@@ -9,10 +9,9 @@ import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 from rich.console import Console
 
-from bench.commands import core, http, sale, tables, tail, visit
+from bench.commands import core, sale, tables, visit
 from bench.commands.tables import Summary
 from bench.common import markdown
 from bench.common.arguments import absolute, between, some_of

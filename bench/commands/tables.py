@@ -11,7 +11,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from bench.commands import compare, crowd, http, report, sale, tail
+from bench.commands import compare, crowd, report, sale
 from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
@@ -19,10 +19,6 @@ from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, me
 from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, LONGEST_WAIT, UNCONFIRMED
 from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
-from bench.sale import cores
-from bench.sale.measure import WORKLOAD as SALES
-from bench.sale.orders import Workload
-from bench.store.paced import Latencies
 
 _T = TypeVar("_T")
 

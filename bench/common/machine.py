@@ -74,13 +74,6 @@ def pin(pids: Iterable[int], cores: Collection[int]) -> None:
                 os.sched_setaffinity(int(thread), cores)
 
 
-def tools_seconds() -> float:
-    """Return the CPU time of our ended children. The difference between two calls is the time of the tool
-    in between."""
-    times = os.times()
-    return times.children_user + times.children_system
-
-
 def busy_seconds() -> float:
     """Return the CPU time that all processes of this machine have used since it started."""
     with open("/proc/stat") as file:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from statistics import median
 
 import msgspec
 from msgspec import Struct
@@ -86,15 +85,6 @@ def merge_rounds(measurements: Iterable[Measurement]) -> list[Measurement]:
     for one in measurements:
         points.setdefault((one.system, one.workload, one.connections, one.pipeline), []).append(one)
     return [sorted(rounds, key=lambda one: one.per_second)[(len(rounds) - 1) // 2] for rounds in points.values()]
-
-
-def median_per_second(rounds: Sequence[Measurement]) -> float | None:
-    return median(one.per_second for one in rounds) if rounds else None
-
-
-def median_p50_ms(rounds: Sequence[Measurement]) -> float | None:
-    known = [one.p50_ms for one in rounds if one.p50_ms is not None]
-    return median(known) if known else None
 
 
 def write_json(path: Path | None, report: object, console: Console) -> None:

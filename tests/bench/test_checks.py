@@ -9,7 +9,6 @@ import pytest
 from bench.commands import tables
 from bench.commands.compare import TREE, Comparison
 from bench.commands.crowd import Crowds
-from bench.commands.http import CONNECTIONS, check_taken
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
 from bench.crowd.figures import GOODPUT, UNCONFIRMED
 from bench.crowd.measure import Result
@@ -18,14 +17,6 @@ from services.admin.audit.run import Report
 from tests.support.imports import ROOT
 
 pytestmark = pytest.mark.slow
-
-
-def test_each_acknowledged_order_must_take_one_unit() -> None:
-    check_taken("x", taken=100, answered=100)
-    check_taken("x", taken=100 + 2 * CONNECTIONS, answered=100)
-    for taken in (99, 100 + 2 * CONNECTIONS + 1):
-        with pytest.raises(BenchError, match=f"x: 100 orders got the status 201, but {taken} were taken"):
-            check_taken("x", taken, 100)
 
 
 @pytest.mark.parametrize(

@@ -25,14 +25,12 @@ pytestmark = pytest.mark.slow
 _TIMEOUT_S = 600.0  # shorter than the time limit of a test, so that a hanging command is reported with its output
 _SMALLEST = {
     "core": "--quick --brief --peers none --keys 50 --window 0.5",
-    "http": "--quick --peers none --users 10 --window 1",
     "sale": "--buyers 4 --window 0.5",
     "visit": "--products 10 --visitors 4 --window 0.5",
     "crowd": "--scenarios scarce:5,sign-ins:1,crawler:1 --capacity 2 --arrivals 1 --typing 0 --patience 120 --units 3 "
     "--products 10 --page-processes 2 --bots 1",
     "scale-out": "--up-to 2 --share 0.5 --products 10 --bare --window 0.5",
     "compare": "HEAD --workloads put --peers none --window 1",
-    "tail": "--peers none --records 100 --most 1 --single 1 --seconds 1",
 }
 
 Results = Callable[[str], Path]
@@ -85,7 +83,6 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     "command",
     [
         "core",
-        pytest.param("http", marks=needs("wrk")),
         "sale",
         pytest.param("visit", marks=needs("caddy")),
         pytest.param("scale-out", marks=needs_cgroups()),
@@ -104,12 +101,6 @@ def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     assert scarce["**charged without confirmation**"] == 0
     assert [(one["buyers confirmed"], one["of these, served"]) for one in beside_others] == [(1, 2), (1, 2)]
     assert (results("crowd").parent / "build/bench/crowd.png").exists()
-
-
-def test_tail_measures_latency_in_each_phase(results: Results) -> None:
-    (ours,) = read(results("tail"))["ours"]
-    measured = [phase["name"] for phase, latencies in ours["phases"] if latencies["p50_ms"] > 0]
-    assert measured == ["steady", "backup", "join"]
 
 
 @needs("cc", "redis-server", "redis-cli")
@@ -135,11 +126,11 @@ def test_micro_times_a_function(tmp_path: Path) -> None:
 @needs("caddy")
 def test_report_presents_the_results_of_other_commands(results: Results, tmp_path: Path) -> None:
     # Without `--from-json`, it would repeat these commands at sizes that take several minutes.
-    for command, name in {"core": "core", "visit": "visit", "sale": "sale-whole", "tail": "tail"}.items():
+    for command, name in {"core": "core", "visit": "visit", "sale": "sale-whole"}.items():
         shutil.copy(results(command), tmp_path / f"{name}.json")
     bench(tmp_path, "report --from-json . --out .")
     page = (tmp_path / "report.md").read_text(encoding="utf-8")
     for row in ("visits", "whole sales", "store alone: put, 256"):
         (rate,) = re.findall(rf"^\| \**{row}[^|]*\| +([\d,.]+)/s", page, re.MULTILINE)
         assert float(rate.replace(",", "")) > 0
-    assert {plot.name for plot in tmp_path.glob("*.svg")} == {"throughput.svg", "cpu.svg", "tail.svg"}
+    assert {plot.name for plot in tmp_path.glob("*.svg")} == {"throughput.svg", "cpu.svg"}

@@ -39,6 +39,7 @@ DOCS = ROOT / "docs/shop"
 # Their curl lines run in this order.
 PAGES = ("services", "users", "orders", "events", "programs", "prices", "invoices")
 TEXT = "\n".join((DOCS / f"{name}.md").read_text(encoding="utf-8") for name in PAGES)
+needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed: apt install curl")
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed: apt install curl")
+@needs_curl
 async def test_every_curl_line_gets_the_response_that_the_page_shows(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,9 +68,10 @@ def test_the_page_about_events_has_every_type() -> None:
 
 
 @pytest.mark.slow
+@needs_curl
 async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> None:
     """Only up to the first stream, because by then the stand-in has shown everything that it can do."""
-    shell = await _shell(store, paid, tmp_path, None)
+    shell = await _shell(store, paid, tmp_path)
     for line in lines_of((DOCS / "orders.md").read_text(encoding="utf-8")):
         await shell.run(line)
         if line.event:

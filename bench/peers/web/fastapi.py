@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import urllib.request
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
-from bench.common import machine
-from bench.common.results import BenchError
 from bench.peers import postgres_server
-from bench.peers.postgres_server import PostgresServer
-from bench.peers.web import orders
-from bench.sale.orders import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
-from bench.web.people import People
+from bench.sale.orders import CURRENCY, STOCK
 from services.users.authentication.signing_keys import KeyRing
-from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python, wait_until
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"

@@ -10,14 +10,11 @@ import asyncio
 import hashlib
 import os
 import re
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Annotated, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import asyncpg
 import msgspec
-from fastapi import FastAPI, Request, Response
-from pydantic import BaseModel, ConfigDict, Field
+from fastapi import Request, Response
 
 from bench.peers.web.tokens import Caller, Refused, TokenCheck
 from services.shared.store.ids import Ids, now_ms, order_number, timestamp

@@ -14,7 +14,7 @@ from bench.common import machine
 from bench.common.results import BenchError
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi, orders, sales, worker
-from bench.sale.orders import STOCK, wait_ready
+from bench.sale.orders import STOCK
 from bench.sale.system import Setup
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import Books, ProviderUnknown

@@ -1,5 +1,4 @@
-"""The peers' check of access tokens. It has the rules of `services/shared/auth/tokens.py`; each peer stores its keys
-itself.
+"""The peer's access token verification, which follows the rules of `services/shared/auth/tokens.py`.
 
 The algorithm, the audience and the issuer are fixed, and the session must not have ended. A token is verified only
 once, and then remembered until it expires. Keys and ended sessions must be read again every `LOOK_EVERY_S` seconds:
