@@ -140,8 +140,10 @@ def supervise(
 
 def _stop(processes: Mapping[str, _Process]) -> None:
     until_s = time.monotonic() + _STOP_S
-    for stage in range(3):
-        group = [one for name, one in processes.items() if stage == (2 if name.endswith("store") else name == "backup")]
+    stores = [process for name, process in processes.items() if name.endswith("store")]
+    backups = [process for name, process in processes.items() if name == "backup"]
+    services = [process for process in processes.values() if process not in stores + backups]
+    for group in (services, backups, stores):
         for one in group:
             one.send(signal.SIGTERM)
         for one in group:

@@ -109,15 +109,30 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
         yield from _of_unverified(found)
         return
+    yield from _payment_notices(found)
+    yield from _state_notices(found)
+    if cancelled := sum(line.cancelled for line in order.lines):
+        yield Notice(OrderEmail.LINES_CANCELLED, 0, str(cancelled))
+    if order.edition:
+        yield Notice(OrderEmail.INVOICE_REISSUED, 0, str(order.edition))
+    yield from _shipment_and_return_notices(found)
+    yield from _refund_notices(found)
+
+
+def _payment_notices(found: WithParts) -> Iterator[Notice]:
     for turn in turns_of(found):
         if turn.step is Step.TRANSFER:
             yield Notice(OrderEmail.PAYMENT_DUE, turn.number)
         elif turn.step is Step.COLLECT_CASH:
-            yield Notice(OrderEmail.RECEIVED, order.live_payment)
+            yield Notice(OrderEmail.RECEIVED, found.order.live_payment)
         elif turn.step is Step.PAY and not turn.number:
             yield Notice(OrderEmail.RECEIVED)
         elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # else the customer is at the checkout
             yield Notice(OrderEmail.PAY_AGAIN, turn.number)
+
+
+def _state_notices(found: WithParts) -> Iterator[Notice]:
+    order = found.order
     if not order.total:
         yield Notice(OrderEmail.RECEIVED)
     if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
@@ -128,10 +143,9 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
         yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
-    if cancelled := sum(line.cancelled for line in order.lines):
-        yield Notice(OrderEmail.LINES_CANCELLED, 0, str(cancelled))
-    if order.edition:
-        yield Notice(OrderEmail.INVOICE_REISSUED, 0, str(order.edition))
+
+
+def _shipment_and_return_notices(found: WithParts) -> Iterator[Notice]:
     for number, parcel in found.shipments.items():
         if parcel.state is ShipmentState.SHIPPED:
             yield Notice(OrderEmail.SHIPPED, number, parcel.tracking)
@@ -141,6 +155,10 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
     for number, one in found.returns.items():
         yield Notice(OrderEmail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
+
+
+def _refund_notices(found: WithParts) -> Iterator[Notice]:
+    order = found.order
     for number, grant in found.grants.items():
         if grant.note:  # staff have withdrawn it
             yield Notice(OrderEmail.REFUND_WITHDRAWN, number)

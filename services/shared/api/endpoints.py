@@ -354,9 +354,7 @@ class Api:
 
     def _serving(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         """Return the handler that aiohttp calls. Everything that does not depend on the request is prepared here."""
-        declared, handler, limit, commands = bound.endpoint, bound.handler, self._limit, self._commands
-        anyone = declared.access is Access.ANYONE
-        roles = _ROLES.get(declared.access)
+        declared, handler = bound.endpoint, bound.handler
         path_readers = [
             (name, _path_reader(name, kind, creates=declared.creates)) for name, kind in declared.parameters.items()
         ]
@@ -371,47 +369,8 @@ class Api:
         stage = admission.stage_of(declared) if admission is not None else Stage.PAGE
         is_limited = stage.is_rate_limited and not declared.signed
 
-        async def check_and_handle(request: web.Request) -> web.StreamResponse:
-            call = Call(request, allowance)
-            if not anyone or (declared.reads_token and "Authorization" in request.headers):
-                known = self._tokens.known(request.headers.get(AUTHORIZATION))
-                call._caller = known or await self._caller(request, declared)
-            elif declared.scope is not None and bearer_token(request).startswith(API_KEY_START):
-                call._caller = await self._caller(request, declared)
-            if call._caller is not None:
-                request[NOTES].caller_id = call._caller.user_id
-            client = self._count(request) if is_limited else None
-            if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
-                if not anyone or declared.checks_token:
-                    needed = f"an API key with the scope {declared.scope}" if declared.scope else "a user, not a key"
-                    raise Problem("forbidden", f"This needs {needed}")
-                call._caller = None  # it sees what everybody sees
-            if roles is not None and call.caller.role not in roles:
-                raise Problem("forbidden", f"This is for {declared.access}")
-            if declared.grants_access:
-                self._tokens.check_recent_sign_in(call.caller)
-            if is_write:
-                reject_conditions(request, checks_etags=has_condition)
-            arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
-            if call._caller is not None and call._caller.is_staff:
-                call.staff_if_any = StaffRequest(
-                    self._tokens.ended.service,
-                    call._caller.user_id,
-                    call._caller.session_id,
-                    int(call._caller.issued_s),
-                    declared.handler.__name__,
-                    _filled(target, arguments),
-                    origin_of(request),
-                    call._caller.api_key,
-                    declared.grants_access,
-                )
-            raw = await body_reader.read(request) if body_reader is not None else b""  # a slow sender holds no slot
-            if declared.signed:
-                if limit is not None and limit.wait_s(limited_client(request)):  # its address keeps sending forgeries
-                    await read_body(request)
-                    await self._enter(request, Stage.SEARCH, None)
-            elif call.staff_if_any is None:
-                await self._enter(request, stage, client)
+        async def parse_input(request: web.Request, raw: bytes, arguments: dict[str, Any]) -> RequestBody | None:
+            """Validate the query and body and add them to `arguments`. Return the JSON body, if any."""
             if read_query is not None:
                 arguments["query"] = read_query(request)
             elif request.query_string:
@@ -423,17 +382,32 @@ class Api:
                 arguments["body"] = await uploads.read(request)
             elif request.can_read_body and not declared.signed:
                 raise Problem("malformed_request", "This request takes no body; send it without one")
+            return body
+
+        async def check_and_handle(request: web.Request) -> web.StreamResponse:
+            call = Call(request, allowance)
+            call._caller = await self._authenticate(request, declared)
+            if call._caller is not None:
+                request[NOTES].caller_id = call._caller.user_id
+            client = self._count(request) if is_limited else None
+            self._authorise(call, declared)
+            if is_write:
+                reject_conditions(request, checks_etags=has_condition)
+            arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
+            if call._caller is not None and call._caller.is_staff:
+                call.staff_if_any = self._staff_request(request, call._caller, declared, _filled(target, arguments))
+            raw = await body_reader.read(request) if body_reader is not None else b""  # a slow sender holds no slot
+            if declared.signed:
+                await self._throttle_forgeries(request)
+            elif call.staff_if_any is None:
+                await self._enter(request, stage, client)
+            body = await parse_input(request, raw, arguments)
             if needs_match:
                 require_match(request)
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
             if declared.idempotent:
-                canonical = _filled(declared.path, arguments) if path_readers else declared.path
-                user_id = 0 if anyone else call.caller.user_id
-                scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
-                call._command = commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
-                if has_condition and is_conditional(request):
-                    call._command.check_match = partial(check_tags, request)
+                call._command = self._idempotent_request(call, declared, arguments, body)
             result = await handler(call, **arguments)
             if not isinstance(result, Response):
                 return result
@@ -456,6 +430,60 @@ class Api:
                 raise
 
         return watched if uploads is None else uploads.around(watched)
+
+    async def _authenticate(self, request: web.Request, declared: Endpoint) -> Caller | None:
+        """Return the caller, or None if the request is anonymous. Raises `Problem`."""
+        if declared.access is not Access.ANYONE or (declared.reads_token and AUTHORIZATION in request.headers):
+            return self._tokens.known(request.headers.get(AUTHORIZATION)) or await self._caller(request, declared)
+        if declared.scope is not None and bearer_token(request).startswith(API_KEY_START):
+            return await self._caller(request, declared)
+        return None
+
+    def _authorise(self, call: Call, declared: Endpoint) -> None:
+        """Check the caller's scopes and role, and that the sign-in is recent if required. Raises `Problem`."""
+        if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
+            if declared.access is not Access.ANYONE or declared.checks_token:
+                needed = f"an API key with the scope {declared.scope}" if declared.scope else "a user, not a key"
+                raise Problem("forbidden", f"This needs {needed}")
+            call._caller = None  # it sees what everybody sees
+        roles = _ROLES.get(declared.access)
+        if roles is not None and call.caller.role not in roles:
+            raise Problem("forbidden", f"This is for {declared.access}")
+        if declared.grants_access:
+            self._tokens.check_recent_sign_in(call.caller)
+
+    def _staff_request(self, request: web.Request, caller: Caller, declared: Endpoint, target: str) -> StaffRequest:
+        return StaffRequest(
+            self._tokens.ended.service,
+            caller.user_id,
+            caller.session_id,
+            int(caller.issued_s),
+            declared.handler.__name__,
+            target,
+            origin_of(request),
+            caller.api_key,
+            declared.grants_access,
+        )
+
+    async def _throttle_forgeries(self, request: web.Request) -> None:
+        """Give a signed request the lowest priority if its address has exhausted the rate limit."""
+        if self._limit is not None and self._limit.wait_s(limited_client(request)):
+            await read_body(request)
+            await self._enter(request, Stage.SEARCH, None)
+
+    def _idempotent_request(
+        self, call: Call, declared: Endpoint, arguments: dict[str, Any], body: RequestBody | None
+    ) -> IdempotentRequest:
+        """Build the command, whose idempotency key is scoped to the user, method and path. Raises `Problem`."""
+        request = call.request
+        is_public = declared.access is Access.ANYONE
+        path = _filled(declared.path, arguments) if declared.parameters else declared.path
+        user_id = 0 if is_public else call.caller.user_id
+        scope = f"{user_id} {request.method} {path} {_key_of(request, is_shared=is_public)}"
+        command = self._commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
+        if declared.condition is not Condition.NONE and is_conditional(request):
+            command.check_match = partial(check_tags, request)
+        return command
 
     async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
         """Decrypt the texts in a response. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""

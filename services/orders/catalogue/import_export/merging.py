@@ -45,69 +45,125 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
     if before is None and entry.missing_parent is not None:
         raise Refused("no_parent", entry.missing_parent)
     old = input_of(before) if before is not None else None
-    names, old_names = _option_names(entry, old.options if old else ())
-    variants = {one.sku: asdict(one) for one in old.variants} if old else {}
-    held = set(variants)
-    for fields in variants.values():
-        fields["options"] = dict(zip(old_names, fields["options"], strict=True))
-    currency, said = _priced(entry, old, _without_guesses(entry, held))
-    in_file = {one.sku for one in said if not one.is_repeated}
-    by_options = {_key(fields["options"]): sku for sku, fields in variants.items() if sku not in in_file}
-    imported: dict[str, VariantEntry] = {}
-    combinations: set[object] = set()
-    for one in said:
+    old_skus = {variant.sku for variant in old.variants} if old else set()
+    currency, rows = _priced(entry, old, _without_guesses(entry, old_skus))
+    merger = _VariantMerger(entry, old, rows, taken, currency)
+    for row in rows:
         try:
-            values = dict(zip(names, one.options or [one.sku] * len(names), strict=True))
-            has_own = bool(one.sku) and not one.is_repeated and one.sku not in taken and one.sku not in imported
-            if has_own and one.sku in held:
-                values = variants[one.sku]["options"] | (dict(_key(values)) if one.options else {})
-            elif held and one.lacks_handle and one.sku in taken and made_up_sku(entry, one) not in held:
-                entry.pictures = {source: row for source, row in entry.pictures.items() if row != one.row}
-                one.picture = None  # the row is of another product
-                raise Refused("unknown_variant", one.sku)
-            if _key(values) in combinations:
-                if not (has_own and names):
-                    raise Refused("repeated_variant", ", ".join(one.options))
-                values[names[-1]] = f"{values.get(names[-1], '')} ({one.sku})".strip()
-                entry.warn(one.row, "same_options", ", ".join(one.options))
-            alike = by_options.get(_key(values), "")
-            sku = one.sku if has_own else alike or made_up_sku(entry, one)
-            if not has_own:
-                entry.warn(one.row, "repeated_sku" if one.sku else "missing_sku", sku)
-            elif alike and sku in variants:
-                raise Refused("repeated_variant", ", ".join(one.options))
-            elif alike:  # the stock and the orders of that variant have its SKU
-                entry.warn(one.row, "sku_kept", sku := alike)
-            is_whole = "price" in one.fields and {*old_names} <= {*names} and (has_own or all(values.values()))
-            if held and sku not in held and not is_whole:
-                raise Refused("unknown_variant", one.sku or ", ".join(one.options))
-            if one.fields.get("currency", currency) != currency:
-                raise Refused("other_currency", currency)
-            if sku not in variants and len(variants) >= VARIANTS_MAX:
-                raise Refused("too_large")
-            variants[sku] = _variant(entry, one, sku, variants.get(sku)) | {"options": values}
-            imported[sku] = one
-            combinations.add(_key(values))
+            merger.add(row)
         except Refused as refused:
-            entry.refuse(one.row, refused)
-    if said and not imported:
+            entry.refuse(row.row, refused)
+    if rows and not merger.imported:
         raise Refused("invalid_value")  # each row has its own reason already
-    if old and currency != old.currency and held - {sku for sku, one in imported.items() if "price" in one.fields}:
+    repriced_skus = {sku for sku, row in merger.imported.items() if "price" in row.fields}
+    if old and currency != old.currency and old_skus - repriced_skus:
         raise Refused("other_currency", old.currency)
-    if old:  # an option that only refused rows have is not added
-        names = tuple(
-            name for name in names if name in old_names or any(one["options"].get(name) for one in variants.values())
-        )
-    names = names if {*old_names} <= {*names} else tuple(dict.fromkeys((*old_names, *names)))
-    # A file that was sorted by stock does not sort the sizes. Only new variants take their place from the file.
-    order = imported if len(imported) == len(variants) > len(held) else variants
-    listed = [variants[sku] | {"options": [variants[sku]["options"].get(name, "") for name in names]} for sku in order]
-    fields = {"currency": currency, "options": names, "variants": listed}
+    names = merger.option_names()
+    variants = merger.variants(names)
+    fields: dict[str, Any] = {"currency": currency, "options": names, "variants": variants}
     if category_ids is not None:
         fields["category_ids"] = category_ids
-    if not (old and old.is_active) and not any(one["price"] or one["is_active"] for one in listed):
+    if not (old and old.is_active) and not any(variant["price"] or variant["is_active"] for variant in variants):
         fields["is_active"] = False
-    return Merged(_product(entry, old, fields), imported)
+    return Merged(_product(entry, old, fields), merger.imported)
+
+
+class _VariantMerger:
+    """Applies an entry's rows to a product's variants. `imported` holds the accepted rows by SKU."""
+
+    def __init__(
+        self, entry: Entry, old: ProductInput | None, rows: list[VariantEntry], taken: Container[str], currency: str
+    ) -> None:
+        self._entry = entry
+        self._taken = taken
+        self._currency = currency
+        self._is_update = old is not None
+        self._names, self._old_names = _option_names(entry, old.options if old else ())
+        self._variants = {variant.sku: asdict(variant) for variant in old.variants} if old else {}
+        for fields in self._variants.values():
+            fields["options"] = dict(zip(self._old_names, fields["options"], strict=True))
+        self._old_skus = set(self._variants)
+        # A variant whose SKU is not in the file can still be matched by its options.
+        file_skus = {row.sku for row in rows if not row.is_repeated}
+        self._skus_by_options = {
+            _key(fields["options"]): sku for sku, fields in self._variants.items() if sku not in file_skus
+        }
+        self._imported_options: set[frozenset[tuple[str, str]]] = set()
+        self.imported: dict[str, VariantEntry] = {}
+
+    def add(self, row: VariantEntry) -> None:
+        """Create or update the row's variant. Raises `Refused`."""
+        self._reject_if_foreign(row)
+        options = self._resolve_options(row)
+        sku = self._resolve_sku(row, options)
+        if self._old_skus and sku not in self._old_skus and not self._is_complete(row, options):
+            raise Refused("unknown_variant", row.sku or ", ".join(row.options))
+        if row.fields.get("currency", self._currency) != self._currency:
+            raise Refused("other_currency", self._currency)
+        if sku not in self._variants and len(self._variants) >= VARIANTS_MAX:
+            raise Refused("too_large")
+        self._variants[sku] = _variant(self._entry, row, sku, self._variants.get(sku)) | {"options": options}
+        self.imported[sku] = row
+        self._imported_options.add(_key(options))
+
+    def option_names(self) -> tuple[str, ...]:
+        """Return the merged product's option names."""
+        names = self._names
+        if self._is_update:  # do not add an option that only rejected rows use
+            used = {name for fields in self._variants.values() for name, value in fields["options"].items() if value}
+            names = tuple(name for name in names if name in self._old_names or name in used)
+        return names if set(self._old_names) <= set(names) else tuple(dict.fromkeys((*self._old_names, *names)))
+
+    def variants(self, option_names: tuple[str, ...]) -> list[dict[str, Any]]:
+        """Return each variant's fields, with its option values in the order of `option_names`."""
+        # A file sorted by stock must not reorder the sizes, so its order applies only if it lists every variant and
+        # adds at least one.
+        use_file_order = len(self.imported) == len(self._variants) > len(self._old_skus)
+        ordered = [self._variants[sku] for sku in (self.imported if use_file_order else self._variants)]
+        return [fields | {"options": [fields["options"].get(name, "") for name in option_names]} for fields in ordered]
+
+    def _has_usable_sku(self, row: VariantEntry) -> bool:
+        return bool(row.sku) and not row.is_repeated and row.sku not in self._taken and row.sku not in self.imported
+
+    def _is_complete(self, row: VariantEntry, options: dict[str, str]) -> bool:
+        """Return whether the row has enough data to add a variant to an existing product."""
+        is_identified = self._has_usable_sku(row) or all(options.values())
+        return is_identified and "price" in row.fields and set(self._old_names) <= set(self._names)
+
+    def _reject_if_foreign(self, row: VariantEntry) -> None:
+        """Drop the row's images and raise `Refused` if it belongs to another product."""
+        entry, old_skus = self._entry, self._old_skus
+        if old_skus and row.lacks_handle and row.sku in self._taken and made_up_sku(entry, row) not in old_skus:
+            entry.pictures = {source: number for source, number in entry.pictures.items() if number != row.row}
+            row.picture = None
+            raise Refused("unknown_variant", row.sku)
+
+    def _resolve_options(self, row: VariantEntry) -> dict[str, str]:
+        """Return the row's option values, with its SKU appended if they repeat an earlier row's. Raises `Refused`."""
+        options = dict(zip(self._names, row.options or [row.sku] * len(self._names), strict=True))
+        if self._has_usable_sku(row) and row.sku in self._old_skus:
+            options = self._variants[row.sku]["options"] | (dict(_key(options)) if row.options else {})
+        if _key(options) in self._imported_options:
+            if not (self._has_usable_sku(row) and self._names):
+                raise Refused("repeated_variant", ", ".join(row.options))
+            last_name = self._names[-1]
+            options[last_name] = f"{options.get(last_name, '')} ({row.sku})".strip()
+            self._entry.warn(row.row, "same_options", ", ".join(row.options))
+        return options
+
+    def _resolve_sku(self, row: VariantEntry, options: dict[str, str]) -> str:
+        """Return the SKU of the variant that the row creates or updates. Raises `Refused`."""
+        matching_sku = self._skus_by_options.get(_key(options))
+        if not self._has_usable_sku(row):
+            sku = matching_sku or made_up_sku(self._entry, row)
+            self._entry.warn(row.row, "repeated_sku" if row.sku else "missing_sku", sku)
+            return sku
+        if not matching_sku:
+            return row.sku
+        if row.sku in self._variants:
+            raise Refused("repeated_variant", ", ".join(row.options))
+        self._entry.warn(row.row, "sku_kept", matching_sku)  # stock and orders refer to the existing SKU
+        return matching_sku
 
 
 def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> ProductInput:
