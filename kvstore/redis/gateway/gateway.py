@@ -1,12 +1,12 @@
-"""The gateway: a process that speaks Redis's protocol, and keeps everything in the cluster.
+"""The gateway: a process that speaks the Redis protocol and stores all data in the cluster.
 
-It holds no data, so one that ends loses nothing but its connections and cursors. Usually one gateway is active, and
-another one is its standby. Several active ones are correct too, but their scripts compete.
+Stopping a gateway loses only its connections and cursors. The usual setup is one active gateway and one standby.
+Running several active gateways is safe, but their scripts contend with each other.
 
-If the cluster refuses an access key, because the key was revoked or its secret has expired, its connections are closed.
+Connections are closed when their access key is revoked or its secret expires.
 
-Each access key has a fair share of the connections, of their memory, of the sandboxes, and of the time
-(`kvstore/shares.py`). Clients that have not logged in have small pools of their own, with a share for each address.
+Each access key gets a fair share of connections, memory, sandboxes and CPU time (`kvstore/shares.py`). Unauthenticated
+clients use separate small pools, shared by address.
 """
 
 from __future__ import annotations
@@ -41,22 +41,23 @@ from kvstore.redis.gateway.probes import Probes
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.sockets import keep_alive
 
-# How long a key may stay after it has expired. It is hidden in any case.
+# Interval between deletions of expired keys, which are invisible to clients in the meantime.
 _CLEAN_UP_S = 1.0
-# While a step of the sweep finds much to delete, the next follows at once. After some, expired keys are deleted.
+# Sweeps repeat while they delete many records, but only a few times so that expiry is not starved.
 _SWEEPS_MAX, _SWEPT_FEW = 8, 1000
-# How long a connection may stay open after its access key was revoked. The cluster gives it nothing meanwhile.
+# Interval between checks for revoked access keys. The cluster already denies their requests in the meantime.
 _CHECK_KEYS_S = 1.0
-# A gateway is ready for this long after a reply of its cluster. An election must not take all gateways out of use.
+# The gateway stays ready for this long after a cluster reply, so that an election does not take every gateway out of
+# service.
 _READY_S = 15.0
-# A gateway that stops gives the commands of closed connections this long. systemd and Docker wait 10 s or more.
+# Shutdown grace period for commands from closed connections. systemd and Docker wait at least 10 s.
 _DRAIN_S, _POLL_S = 5.0, 0.01
 
 _log = logging.getLogger("kvstore")
 
 
 def connect_to(cluster: Cluster) -> Connect:
-    """Return a function that connects to a cluster, with other access keys than the one in its URL."""
+    """Return a client factory for `cluster` that overrides the access key in its URL."""
 
     def connect(credentials: Credentials | None) -> Client:
         if credentials is not None and not cluster.ca:
@@ -76,8 +77,7 @@ class Gateway:
     def __init__(
         self, connect: Connect, own: Credentials | None, *, needs_auth: bool = False, sandboxes: Sandboxes | None = None
     ) -> None:
-        """`own` is the access key of the gateway itself. With `needs_auth`, clients on this machine also have to show
-        one."""
+        """`credentials` is the gateway's own access key. With `needs_auth`, even local clients must authenticate."""
         self.backend = Backend(connect, own, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
         self._server: asyncio.Server | None = None
@@ -94,7 +94,7 @@ class Gateway:
         address: str,
         encrypt: Callable[[Callable[[], asyncio.Protocol]], Callable[[], asyncio.Protocol]] | None = None,
     ) -> None:
-        """Listen at `address`. `encrypt` makes connections use TLS (`accept_tls`). Raises `OSError`."""
+        """Listen on `address`. Pass `encrypt` to enable TLS (see `accept_tls`). Raises `OSError`."""
         host, port = split_address(address, port_min=0)
         loop = asyncio.get_running_loop()
         accept = self._accept if encrypt is None else encrypt(self._accept)
@@ -107,20 +107,20 @@ class Gateway:
         self.backend.begin(self._check_keys())
 
     async def serve_probes(self, address: str) -> int:
-        """Serve probes and `/metrics` at `address`, and return the port. Raises `OSError` and `ValueError`."""
+        """Serve health probes and `/metrics` on `address`, and return the port. Raises `OSError` or `ValueError`."""
         host, port = split_address(address, port_min=0)
         self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
         return int(self._probe_server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        """Close all connections. Commands on their way may still take effect."""
+        """Close all connections. Commands in flight may still take effect."""
         for server in (self._server, self._probe_server):
             if server is not None:
                 server.close()
         for transport in tuple(self._probes.open):
             transport.abort()
         connections = tuple(self.connections.by_id.values())
-        # A client that has closed cannot notice that its commands are dropped, and will not retry them.
+        # Drain closed connections, because their clients would neither notice nor retry dropped commands.
         for _ in range(round(_DRAIN_S / _POLL_S)):
             for connection in connections:
                 if not (connection.is_closing or connection.may_have_closed):
@@ -129,7 +129,7 @@ class Gateway:
                 break
             await asyncio.sleep(_POLL_S)
         for connection in [one for one in connections if not one.is_closing]:
-            self.connections.warn(f"the gateway stops, and drops commands of the connection {connection.peer}")
+            self.connections.warn(f"shutting down: dropping pending commands from {connection.peer}")
             connection.close()
         await self.backend.close()
 
@@ -137,7 +137,7 @@ class Gateway:
         return Connection(self.connections)
 
     async def _check_keys(self) -> None:
-        """Close the connections whose access key was revoked. Otherwise they could still use the gateway itself."""
+        """Close connections whose access key was revoked, since they could otherwise still run local commands."""
         while True:
             await asyncio.sleep(_CHECK_KEYS_S)
             used = self.connections.stores() - {self.backend.own}
@@ -157,14 +157,14 @@ class Gateway:
                 if await self.delete_expired():
                     continue
             except (KvError, ValueError) as failure:
-                _log.warning("cannot use the cluster of KVSTORE_URL or --endpoints now: %s", failure)
-            # Gateways that were started together do not come together for ever.
+                _log.warning("cannot use the cluster specified by KVSTORE_URL or --endpoints: %s", failure)
+            # Jitter keeps gateways that started together from running in lockstep.
             await asyncio.sleep(_CLEAN_UP_S * (0.5 + self.backend.chance.random()))
 
     async def delete_expired(self) -> int:
-        """Delete some of what has expired, and of the members of no key. Returns 0 if there was nothing to do.
+        """Delete a batch of expired keys and orphaned members. Return 0 if there was nothing to do.
 
-        Raises `KvError` or `ValueError` if the store cannot do it now.
+        Raises `KvError` or `ValueError` if a request to the store fails.
         """
         if int((await self._ask(b"_NEXT_CHORE", writes=False))[1:]):
             return 0
@@ -186,7 +186,7 @@ class Gateway:
 
 
 async def _has_ended(store: Store) -> bool:
-    """Return whether the cluster refuses the access key of a store. If the cluster is unavailable, nobody knows."""
+    """Return whether the cluster rejects the store's access key. An unavailable cluster counts as False."""
     try:
         await store.client.status(timeout=LOG_IN_S)
     except KvError as failure:

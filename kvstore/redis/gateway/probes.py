@@ -1,11 +1,11 @@
-"""The http listener of a gateway, for the probes of an orchestrator, and for Prometheus.
+"""The gateway's HTTP listener for health probes and Prometheus.
 
-- `/livez`: 200 while this process responds. If there is no response, restart it.
+- `/livez`: 200 while the process is responsive. Restart it if there is no response.
 - `/readyz`: 200 while the gateway can use its cluster. Otherwise 503, and clients should use another gateway.
-- `/metrics`: how much time each access key has used, and how long it has waited for that (`TimeShares`).
+- `/metrics`: the CPU time that each access key has used, and how long it was throttled (`TimeShares`).
 
-The responses tell no record and no secret, so the port needs neither TLS nor an access key. Each connection gets one
-response. If there are too many, the oldest one makes room. So idle connections cannot keep out a probe.
+Responses reveal no records or secrets, so the port needs neither TLS nor authentication. Each connection serves one
+request. At the connection limit the oldest is dropped, so idle connections cannot lock out a probe.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import cast
 
 from kvstore.shares import TimeShares
 
-# A few probes at a time. Each holds one descriptor.
+# Few probes run concurrently, and each holds a file descriptor.
 _CONNECTIONS_MAX = 16
 # A probe sends about 150 bytes.
 _REQUEST_BYTES_MAX = 4096
-# A cluster without access keys accepts any name.
+# Labels need sanitising, because a cluster without access keys accepts any name.
 _UNUSUAL = re.compile(r'[^ -~]|["\\]')
 _HEADERS = b"Content-Type: text/plain; version=0.0.4\r\nConnection: close"
-_NOT_READY = b"not ready: the gateway cannot use its cluster; its log says why"
+_NOT_READY = b"not ready: the gateway cannot use its cluster; see its log for details"
 
 
 class Probes:
@@ -33,13 +33,13 @@ class Probes:
         self._time = time
         self._is_ready = is_ready
         self.open: list[asyncio.Transport] = []
-        """The connections, oldest first."""
+        """Open connections, oldest first."""
 
     def accept(self) -> asyncio.Protocol:
         return _Probe(self)
 
     def respond(self, request: bytes) -> bytes:
-        """Return the response to the head of a request."""
+        """Return the HTTP response to a raw request."""
         if request.startswith(b"GET /readyz ") and not self._is_ready():
             status, text = b"503 Service Unavailable", _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):
@@ -51,7 +51,7 @@ class Probes:
         return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(text) + 1, text)
 
     def _metrics(self) -> bytes:
-        """Return the metrics in Prometheus's format. All clients that have not logged in count as one key."""
+        """Render the metrics in Prometheus format. Unauthenticated clients share one label."""
         lines = []
         for metric, field in (
             ("kvstore_key_busy_seconds_total", "used_s"),

@@ -1,11 +1,11 @@
-"""Carries published messages to the subscribers of this gateway.
+"""Delivery of pub/sub messages and keyspace notifications to this gateway's subscribers.
 
-A message is a change of a record of the store, and each gateway watches these records while it has subscribers. So a
-message reaches the subscribers of all gateways once and in order, also while the leader changes. A message that a
-transaction or a script sends comes exactly if it takes effect. Events of keys travel in the same way.
+Publishing a message writes a record, which every gateway with subscribers watches. Subscribers on all gateways
+therefore receive each message once and in order, even across leader changes. A message published by a transaction or
+script is delivered if and only if it commits.
 
-There is one watch for each access key, with the rights of that key. So the cluster decides for each message who gets
-it. If it ends a watch because a right was revoked, the connections of these subscribers end too.
+Each access key has its own watch, so the cluster authorises every delivery. If it cancels a watch because a permission
+was revoked, the affected subscribers are disconnected.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from kvstore.shares import Caller, TimeShares, Usage
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 _RETRY_S = 0.1
-# Each message is tried on all patterns. This is the sum of their weights: `user:7:*` has 1, and `*:expired` has 9.
+# Every message is matched against every pattern, so their total weight is limited. For example, `user:7:*` weighs 1 and
+# `*:expired` weighs 9.
 PATTERNS_WEIGHT_MAX = 50_000
-# After matching for this time, the gateway does other work.
+# Yield to the event loop after matching for this long.
 _SLICE_S = 0.005
-# The memory of a subscription without its name. A compiled pattern takes up to 32 bytes for each of its own.
+# Memory estimates: the fixed cost of a subscription, and the compiled size of each byte of a pattern.
 _SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
 
 
@@ -57,7 +58,7 @@ class Subscriber(Protocol):
 
 
 class _Feed:
-    """The subscribers that have one access key, and how many of them have each pattern. `task` receives for them."""
+    """The subscribers that share an access key, their pattern counts, and the task that receives their messages."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -67,7 +68,7 @@ class _Feed:
 
 
 class Channels:
-    """The subscribers of this gateway. The subscriptions of a client stay with the access key of its first one."""
+    """The registry of subscriptions. A client's subscriptions all use the access key that it first subscribed with."""
 
     def __init__(self, time: TimeShares) -> None:
         self._time = time
@@ -75,29 +76,31 @@ class Channels:
         self._feed_of: dict[Subscriber, _Feed] = {}
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
-        self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # None: no message has needed it yet
+        self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # compiled on first use
         self._weights = Usage()
-        self._payers: dict[bytes, Caller] = {}  # by pattern: who has subscribed to it first
-        self._matched_s = 0.0  # since the last pause
+        self._payers: dict[bytes, Caller] = {}  # each pattern is charged to its first subscriber
+        self._matched_s = 0.0  # time spent matching since the last yield
         self.subscribing: set[asyncio.Future[None]] = set()
-        """One future for each SUBSCRIBE that waits for the store. Its client may have sent further ones."""
+        """One future per SUBSCRIBE that is waiting for the store. More may be pipelined behind it."""
 
     async def listen(self, feed: _Feed) -> None:
-        """Begin to receive messages, if that has not happened yet. Raises `KvError`, also if the access key may not
-        read them."""
+        """Start receiving messages for `feed`, unless already started.
+
+        Raises `KvError` if the store is unavailable or the access key may not read messages.
+        """
         revision = (await feed.store.client.range(feed.store.root + MESSAGES)).revision
         if feed.task is None and feed.connections:
             feed.task = asyncio.get_running_loop().create_task(self._receive(feed, revision + 1))
 
     def check_room(self, connection: Subscriber, names: set[bytes], *, is_pattern: bool) -> None:
-        """Raise `CommandError` if the client may not have these further subscriptions."""
+        """Raise `CommandError` if these additional subscriptions would exceed a limit."""
         connection.check_memory(sum(_size_of(name, is_pattern) for name in names))
         if is_pattern:
             for name in names:
                 check_patterns([name])
             weight = sum(weight_of(name) for name in names if name not in self.patterns)
             if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
-                raise CommandError("ERR this access key has too many patterns here; use fewer, or shorter ones")
+                raise CommandError("ERR too many patterns for this access key; use fewer or shorter patterns")
 
     def subscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> _Feed:
         feed = self._feed_of.get(connection) or self.feeds.get(connection.store) or _Feed(connection.store)
@@ -140,8 +143,10 @@ class Channels:
                 feed.task.cancel()
 
     async def patterns_for(self, channel: bytes, among: Iterable[bytes], store: Store) -> list[bytes]:
-        """Return those patterns that a channel fits. If that takes long, the gateway does other work in between.
-        `store` is that of the clients who need the reply."""
+        """Return the patterns in `candidates` that match `channel`, periodically yielding to the event loop.
+
+        Matching is throttled by the CPU share of `store`.
+        """
         names = tuple(among)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []
@@ -171,18 +176,18 @@ class Channels:
             try:
                 async for event in watch:
                     from_revision = event.revision + 1
-                    assert event.record is not None, "the watch asks for no deletions"
+                    assert event.record is not None, "the watch excludes deletions"
                     for channel, payload in _decode(event.record.value):
                         await wait_for_time(self._time, feed.store.account)
                         await charged(self._time, feed.store.account, self._deliver(feed, channel, payload))
-            except (KvError, msgspec.DecodeError) as failure:  # anybody may write the record
+            except (KvError, msgspec.DecodeError) as failure:  # clients can write arbitrary bytes to the record
                 is_forgotten = isinstance(failure, KvError) and failure.code == "revision_compacted"
                 if isinstance(failure, Refused) and not is_forgotten:
-                    _log.warning("subscribers are disconnected: %s", failure)
+                    _log.warning("disconnecting subscribers: %s", failure)
                     for connection in tuple(feed.connections):
                         connection.abort()
                 else:
-                    _log.warning("messages may be missing: %s", failure)
+                    _log.warning("pub/sub messages may have been lost: %s", failure)
                 from_revision, fingerprint = (0, None) if is_forgotten else (from_revision, watch.fingerprint)
                 await asyncio.sleep(_RETRY_S)
             finally:
@@ -193,17 +198,17 @@ class Channels:
             connection.push(message_for(connection, [b"message", channel, payload]))
         for name in await self.patterns_for(channel, feed.patterns, feed.store):
             for connection in _of(feed, self.patterns.get(name, {})):
-                if not connection.is_closing:  # with many patterns, it may have got too much by now
+                if not connection.is_closing:  # an earlier match may have overflowed its output buffer
                     connection.push(message_for(connection, [b"pmessage", name, channel, payload]))
 
 
 def _of(feed: _Feed, subscribers: dict[Subscriber, None]) -> set[Subscriber]:
-    """Return those subscribers that belong to a feed. The work depends on the smaller of the two."""
+    """Return the subscribers that belong to `feed`, in time proportional to the smaller set."""
     return subscribers.keys() & feed.connections
 
 
 def message_for(connection: Subscriber, parts: list[object]) -> bytes:
-    """Return the bytes of something that the client did not ask for just now."""
+    """Encode an out-of-band message in the connection's protocol version."""
     encoded = connection.encode(parts)
     return b">" + encoded[1:] if connection.protocol == 3 else encoded
 

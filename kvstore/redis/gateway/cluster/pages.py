@@ -1,7 +1,7 @@
-"""Reads a whole database or a whole key in pages, if the reply is too large for one request to the store.
+"""Paginated reads for replies that are too large for a single request to the store.
 
-All pages are read at one revision and one time. So the reply is that of one moment, whatever others write meanwhile.
-Each page is a short request, and has its own time: a read of a million members takes longer than other commands may.
+All pages are read at the same revision and time, so the reply is consistent despite concurrent writes. Each page has
+its own timeout, because reading a million members takes longer than the usual command timeout.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 
-# The command that reads a page of these.
+# Maps each command to the scan command that paginates it.
 _SCANS = {b"KEYS": b"SCAN", b"SMEMBERS": b"SSCAN", b"HGETALL": b"HSCAN", b"HKEYS": b"HSCAN", b"HVALS": b"HSCAN"}
-# These take a range of indexes. The other command returns how many members there are.
+# Maps each command that takes an index range to the command that returns the collection's length.
 _RANGES = {b"LRANGE": b"LLEN", b"ZRANGE": b"ZCARD", b"ZREVRANGE": b"ZCARD"}
 _RESP3_KINDS = {b"SMEMBERS": b"~", b"HGETALL": b"%"}
 
 Page = tuple[int, bytes]
-"""The number of the elements of an array, and their bytes."""
+"""An element count and the encoded elements."""
 
 
 def has_pages(args: Command) -> bool:
-    """Return whether `Pages.read` takes this command."""
+    """Return whether `PagedReader` supports this command."""
     name = args[0].upper()
     return name in _SCANS or (name in _RANGES and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"})
 
 
 class Snapshot:
-    """An MVCC snapshot of the keys, taken by `begin`. It can be read until its revision is compacted."""
+    """An MVCC snapshot of the keyspace, readable from `open` until its revision is compacted."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self.revision = self._at_ms = 0
 
     async def begin(self) -> None:
-        """Choose the moment. It comes from the log, so that all nodes agree on which keys have expired by then.
+        """Pin the revision and time. The time comes from the log, so all nodes agree on which keys have expired.
 
-        Raises `CommandError` and `Refused`, or `Unavailable` if the store does not reply.
+        Raises `CommandError`, `Refused`, or `Unavailable` if the store does not reply.
         """
         request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
         until = asyncio.get_running_loop().time() + TIMEOUT_S
@@ -55,14 +55,14 @@ class Snapshot:
             timeout_s = max(0.001, until - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
-            except OutcomeUnknown as unknown:  # it changes nothing
+            except OutcomeUnknown as unknown:  # TIME has no side effects
                 raise Unavailable(unknown.message) from unknown
             reply, self.revision = result.answers[0], result.revision
         seconds, microseconds = map(int, _unless_error(reply).split()[2::2])
         self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
-        """Run commands that read, and return what `Store.ask` returns."""
+        """Run read-only commands on the snapshot and return the block's reply."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
         reply, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
         while reply == block_replies.CHANGED:
@@ -71,18 +71,18 @@ class Snapshot:
 
 
 class Pages:
-    """Reads one command."""
+    """Assembles the reply to a single command from pages."""
 
     def __init__(self, store: Store, database: int, protocol: int) -> None:
         self._snapshot = Snapshot(store)
         self._database = database
         self._protocol = protocol
-        self._count = COUNT_MAX  # of the next page
+        self._count = COUNT_MAX
 
     async def read(self, args: Command, grown: Callable[[int], object]) -> bytes:
-        """Return the reply to a command whose arguments are right. Raises `CommandError` and `KvError`.
+        """Return the reply to a command whose arguments have been validated. Raises `CommandError` or `KvError`.
 
-        `grown` gets the size of each page in bytes. It may raise, to end the read.
+        `on_page` is called with the size of each page in bytes, and may raise to abort the read.
         """
         name = args[0].upper()
         await self._snapshot.begin()
@@ -92,13 +92,15 @@ class Pages:
             count += elements
             size_bytes += len(part)
             if size_bytes > REPLY_BYTES_MAX:
-                raise CommandError(f"ERR a reply may have {REPLY_BYTES_MAX >> 20} MiB; ask for less at a time")
+                raise CommandError(
+                    f"ERR reply exceeds the limit of {REPLY_BYTES_MAX >> 20} MiB; request less data at a time"
+                )
             grown(len(part))
         kind = _RESP3_KINDS.get(name, b"*") if self._protocol == 3 else b"*"
         return b"".join([b"%b%d\r\n" % (kind, count // 2 if kind == b"%" else count), *parts])
 
     async def _scan(self, name: bytes, argument: bytes) -> AsyncIterator[Page]:
-        """Yield the pages of a command whose only argument is a key, or the pattern of KEYS."""
+        """Yield a command's pages by scanning. `argument` is the key, or the pattern in the case of KEYS."""
         is_keys = name == b"KEYS"
         cursor = first = NAME + (literal_start(argument) if is_keys else b"")
         while cursor.startswith(first):
@@ -124,7 +126,7 @@ class Pages:
                 first = end + 1
 
     async def _ask(self, *args: bytes) -> bytes | None:
-        """Return the reply to a command. Returns None if it is too large: the next page is smaller then."""
+        """Return the reply to a command. If it is too large, halve the page size and return None."""
         reply = await self._snapshot.ask(self._database, self._protocol, [args])
         if reply == block_replies.TOO_LARGE and self._count > 1:
             self._count //= 2
@@ -139,7 +141,7 @@ def _page(array: bytes) -> Page:
 
 
 def _unless_error(block_reply: bytes) -> bytes:
-    """Return the reply of the store. Raises `CommandError` if it is an error."""
+    """Return the reply unchanged, or raise `CommandError` if it is an error."""
     reply = refusal(block_reply) if block_reply[:1].isalpha() else block_reply
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))

@@ -1,21 +1,21 @@
-"""Sends commands to the cluster, and hands out the replies.
+"""Batching of command blocks into cluster requests, and dispatch of the replies.
 
-All blocks of commands that wait in one iteration of the loop travel in one request: the writes in one, and the reads in
-another. While `UNDER_WAY_MAX` requests of a kind are in flight, further blocks wait, and the next request has more of
-them. So the gateway works least for each command when it is busiest.
+Blocks submitted in the same event loop iteration share a request: one for writes and one for reads. While
+`IN_FLIGHT_MAX` requests of a kind are in flight, new blocks accumulate for the next one, so the cost per command falls
+as load rises.
 
-If a block writes a key on which a script holds a write intent (`contention.py`), the leader defers it. The writes of
-this key then get a lane of their own, whose requests wait at the leader. So other commands do not wait behind them.
+The leader defers a block that writes a key on which a script holds a write intent (`contention.py`). Writes to that key
+then move to a dedicated queue, or *lane*, whose requests wait at the leader without blocking other commands.
 
-Each block gets exactly one reply, before its client gives up (`until`). Otherwise, the client would retry a write
-that still takes effect:
+Every block receives exactly one reply before its deadline (`until`). Otherwise the client could time out and retry a
+write that still takes effect.
 
-| the store | the client gets |
+| outcome | reply |
 |---|---|
-| has run the block | its replies |
-| surely did not run it, and may do so later | `LOADING`: Redis's clients retry (but see `Connection.told`) |
-| is healthy, but the block has used up its time in the gateway | `ERR not run`, with the cause |
-| may have run it, and nobody knows | `ERR outcome unknown` |
+| the block ran | its replies |
+| it did not run, because the store is unavailable | `LOADING`, which clients retry (see `Connection.client_error`) |
+| it timed out in the gateway, although the store is healthy | `ERR not run`, with the cause |
+| it may or may not have run | `ERR outcome unknown` |
 """
 
 from __future__ import annotations
@@ -42,56 +42,58 @@ from kvstore.redis.protocol.reply import error
 from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
 
-# Redis's clients give up after 5 s, and some then retry a write.
+# Redis clients time out after 5 s, and some then retry writes.
 TIMEOUT_S = 4.5
-# A block that has less time left is not sent. Its outcome might stay unknown.
+# A block with less time remaining is not sent, because its outcome might stay unknown.
 LEFT_MIN_S = 0.5
-# A request ends when the first of its blocks has no time left. So blocks with less time than this travel by themselves.
+# A request times out at the earliest deadline of its blocks, so blocks with less time than this are batched separately.
 _HURRIED_S = 1.5
-# If a request takes longer, the store is in trouble. No request may make this much work (`kvstore/work.py`).
+# A slower request indicates a problem in the store, since no request may do this much work (`kvstore/work.py`).
 _SLOW_S = 2.0
-# One request is on its way while the next one is filled.
+# Requests in flight per lane. The next batch accumulates while they are pending.
 UNDER_WAY_MAX = 2
-# A request takes the nodes some 10 ms.
+# These limits keep a request to roughly 10 ms on the nodes.
 _BLOCKS_MAX = 1024
 _REQUEST_BYTES_MAX = 512 * 1024
-# With more, a client would get an error in any case, because the store needs longer than its timeout.
+# Blocks in a longer queue would time out before the store reached them.
 WAITING_MAX = 100_000
-# Keys with a lane of their own. Further keys share these lanes, so the leader has few requests of a gateway that wait.
+# Additional keys share an existing lane, which bounds the requests that one gateway has waiting at the leader.
 _KEY_LANES_MAX = 64
-# After this time, a key has to be deferred again to get a lane. That costs its writers one more round trip.
+# Lifetime of a key's lane. Recreating it takes another deferral, which costs the writers one round trip.
 _KEY_LANE_S = 1.0
-# The first keys of a block choose its lane. If a later one has an intent, the leader says so.
+# Only the first keys of a block select its lane. If a later key has an intent, the leader defers the block.
 _LOOKED_AT_MAX = 8
 
 OnReply = Callable[[bytes, int], object]
-"""Gets the replies, and a revision: whatever has changed since them is newer. If the store did not reply, that is
-`NO_REVISION`, and there is one error."""
+"""Called with the replies and a revision that precedes any later change.
+
+If the store did not reply, the arguments are a single error and `NO_REVISION`.
+"""
 Late = Callable[[bytes | None], object]
-"""May be called after `ERR outcome unknown`, if the store replies again soon: with the replies, or with None if the
-block has not run."""
+"""May be called after `ERR outcome unknown` if the store recovers soon. The argument is the block's replies, or None if
+it did not run."""
 NO_REVISION = -1
-# Clients without a password are the user `default`, but an access key may have that name too. None has this one.
+# The account of passwordless clients. Unlike their user name, `default`, this cannot be the name of an access key.
 LOCAL = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
-NOT_RUN = b"-ERR not run; send only this command again: "
+NOT_RUN = b"-ERR not run; retry only this command: "
 _USED_UP = (
-    f"its {TIMEOUT_S} s were used up in the gateway, by its own earlier steps or by the commands before it; if this "
-    "happens often, send less at a time"
+    f"its {TIMEOUT_S} s timeout was used up in the gateway by its own earlier steps or by preceding commands; if this "
+    "happens often, send smaller batches"
 )
-INTERNAL_ERROR = error("ERR internal error; the log of the gateway says more")
+INTERNAL_ERROR = error("ERR internal error; see the gateway log for details")
 _OVER_ONE_REQUEST = ("request_too_large", "too_many_operations")
 _NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
 
 
 class GatewayBusy(Unavailable):
-    """The gateway itself cannot do something now, and the store is not to blame. Nothing has changed."""
+    """The gateway, rather than the store, is temporarily overloaded. Nothing was changed."""
 
     default_code = "overloaded"
 
 
 class Counts(Struct, frozen=True):
-    """The reply of the store to `block_replies.STATISTICS`, at the time `at` of `Backend.now`."""
+    """The store's reply to `block_replies.STATISTICS`. `at` is the `Backend.now` time at which it arrived."""
 
     size_bytes: int | None
     databases: list[list[int]]
@@ -99,8 +101,11 @@ class Counts(Struct, frozen=True):
 
 
 class Waiting:
-    """A block that waits for its reply. `needs_log` is true if it has to go through the log, as all writes have to.
-    If `may_wait` is false, it does not wait for an intent, and gets `block_replies.DEFERRED` instead."""
+    """A block that is awaiting its reply.
+
+    `needs_log` is true if it must go through the log, as all writes do. If `may_wait` is false, it receives
+    `block_replies.DEFERRED` instead of waiting for a write intent.
+    """
 
     __slots__ = ("block", "may_wait", "needs_log", "on_late", "on_reply", "size_bytes", "until", "writes")
 
@@ -114,28 +119,31 @@ class Waiting:
 
 
 class Store:
-    """The cluster, for the clients that use one access key. They use the fair shares of `caller`. `account` is charged
-    for their time: the name of the key, also of an admin key."""
+    """The cluster as seen by the clients of one access key.
+
+    `caller` identifies their fair share of resources. CPU time is charged to `account`, which is the key's name even
+    for an admin key.
+    """
 
     def __init__(
         self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS, account: str = LOCAL
     ) -> None:
         self.caller, self.account = caller, account
         self.matching = asyncio.Lock()
-        """Held while a channel is matched against patterns. So a key has one slice in each iteration of the loop."""
+        """Held during pattern matching, which limits an access key to one time slice per event loop iteration."""
         self.client = client
         self.root = root
         self.chance = chance
         self.counts: Counts | None = None
-        """The newest counts that INFO has got."""
+        """The most recent counts fetched for INFO."""
         self.settings: dict[str, str] = {}
-        """The values that CONFIG SET has got for settings without an effect."""
+        """Values stored by CONFIG SET for settings that have no effect."""
         self.uses_redis_until = 0.0
-        """Until this time of the loop, `rights.py` does not ask again whether the key has a right below the root."""
+        """The event loop time until which a successful `Permission.REDIS` check is cached."""
         self._trouble, self._trouble_at = "", 0.0
         self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)
-        self._key_lanes: dict[bytes, _Lane] = {}  # by the key of the record
+        self._key_lanes: dict[bytes, _Lane] = {}  # by record key
 
     def run(
         self,
@@ -147,36 +155,39 @@ class Store:
         until: float,
         on_late: Late | None = None,
     ) -> None:
-        """Run a block. `on_reply` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`: nothing changed.
+        """Submit a block. `until` is the deadline for the reply, in event loop time.
 
-        `until` is the time of the loop at which the reply has to be there.
+        `on_reply` may also receive `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`, in which case nothing was
+        written.
         """
         waiting = Waiting(block, on_reply, writes=writes, size_bytes=size_bytes, until=until)
         waiting.on_late = on_late
         self._add(waiting)
 
     async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
-        """Run a block, and return what `run` tells. If this is cancelled, the block may still take effect."""
+        """Run a block and return its reply and revision. If this is cancelled, the block may still take effect."""
         waiting, replied = _awaited(block, writes, until)
         self._add(waiting)
         return await replied
 
     async def read_in(self, intent: WriteIntent, block: Block, until: float) -> bytes:
-        """Return the reply to a block that reads, like `ask`. Under an intent, it is faster, but may be stale."""
+        """Return the reply to a read-only block. While `intent` is held, the read is faster but may be stale."""
         waiting, replied = _awaited(block, False, until)
         (_Lane(self, writes=False, intent=intent) if intent.keys else self._reads).add(waiting)
         return (await replied)[0]
 
     async def commit(self, block: Block, intent: WriteIntent, until: float) -> tuple[bytes, int]:
-        """Run the writes of scripts like `ask`, and release their intent. Without one, they may get
-        `block_replies.DEFERRED`."""
+        """Commit the writes of scripts, release their intent, and return the reply and revision.
+
+        If no intent is held, the reply may be `block_replies.DEFERRED`.
+        """
         waiting, replied = _awaited(block, True, until)
         waiting.may_wait = False
         (_Lane(self, writes=True, intent=intent) if intent.keys else self._writes).add(waiting)
         return await replied
 
     def settle(self, waiting: Waiting, reply: bytes, revision: int) -> None:
-        """Take the reply of the store to a block."""
+        """Deliver a block's reply, or resubmit the block if the reply calls for it."""
         if not reply[:1].isalpha():
             waiting.on_reply(reply, revision)
         elif reply == block_replies.AGAIN:
@@ -190,7 +201,7 @@ class Store:
             waiting.on_reply(reply, revision)
 
     def fail(self, waiting: Waiting, failure: KvError, *, is_alone: bool) -> None:
-        """Take the error of the request that the block was in."""
+        """Retry or fail a block whose request failed. `is_alone` means that it was the only block in the request."""
         if isinstance(failure, OutcomeUnknown) and not waiting.writes:
             waiting.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
         elif not (is_alone or waiting.needs_log) and reports_corruption(failure.code, failure.message):
@@ -205,19 +216,21 @@ class Store:
         elif is_alone and failure.code == "range_too_large" and not waiting.needs_log:
             waiting.on_reply(
                 block_replies.TOO_LARGE, 0
-            )  # writes have made the read too slow: it had to search old versions
+            )  # concurrent writes forced the read to scan too many old versions
         elif is_alone:
             waiting.on_reply(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
-        else:  # it may be the fault of another block, and no block has run
+        else:  # nothing ran, and another block may be at fault, so retry this one alone
             _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
 
     def note_trouble(self, trouble: str) -> None:
-        """Note what was wrong with the store during a request that has just ended."""
+        """Record a store problem observed by a request that has just finished."""
         self._trouble, self._trouble_at = trouble, asyncio.get_running_loop().time()
 
     def with_cause(self, failure: bytes) -> bytes:
-        """Return one error with its first cause. If the store was in trouble while a script waited, the scripts
-        before it have only waited for the store. Then `ERR not run` becomes `LOADING`."""
+        """Turn `ERR not run` into `LOADING` if the store had a problem recently.
+
+        A script that timed out behind other scripts was then really waiting for the store.
+        """
         is_recent = self._trouble and asyncio.get_running_loop().time() - self._trouble_at < TIMEOUT_S
         if is_recent and failure.startswith(NOT_RUN):
             return loading(f"the command has not run: {self._trouble}")
@@ -232,7 +245,7 @@ class Store:
         (self._writes if waiting.needs_log else self._reads).add(waiting)
 
     def _lane_of(self, key: bytes) -> _Lane:
-        """Return the lane for the writes of a record that has an intent."""
+        """Return the lane for writes to a record that is under a write intent."""
         lanes = self._key_lanes
         if key not in lanes:
             if len(lanes) >= _KEY_LANES_MAX:
@@ -243,7 +256,7 @@ class Store:
 
 
 def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio.Future[tuple[bytes, int]]]:
-    """Return a block that waits, and the future that gets its reply."""
+    """Return a pending block and a future for its reply."""
     replied: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
     def note(reply: bytes, revision: int) -> None:
@@ -255,7 +268,7 @@ def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio
 
 
 class _Upload:
-    """Sends a block in chunks, one after the other, and then has it run (`kvstore/redis/internal/uploads.py`)."""
+    """Uploads an oversized block in sequential chunks, then runs it (`kvstore/redis/internal/uploads.py`)."""
 
     def __init__(self, store: Store, waiting: Waiting) -> None:
         self._store = store
@@ -263,7 +276,7 @@ class _Upload:
         self._commands = uploads.commands_for(waiting.block, b"%030x" % store.chance.getrandbits(120))
 
     def go_on(self) -> None:
-        """Send the next chunk, or after the last one the block that runs them."""
+        """Send the next chunk or, after the last chunk, the command that runs the upload."""
         store, waiting = self._store, self._waiting
         try:
             command = next(self._commands)
@@ -272,7 +285,7 @@ class _Upload:
             return
         if command[0] == UPLOADED:
             waiting.block = replace(waiting.block, commands=(command,), watched=())
-            waiting.size_bytes = _REQUEST_BYTES_MAX  # it has much to do, so it goes alone
+            waiting.size_bytes = _REQUEST_BYTES_MAX  # an expensive block gets a request to itself
             store.settle(waiting, block_replies.NEEDS_LOG, 0)
         else:
             block = Block(0, 2, (command,))
@@ -283,12 +296,17 @@ class _Upload:
             self.go_on()
         elif reply[:1].isalpha() or reply.startswith((LOADING, NOAUTH, NOT_RUN)):
             self._waiting.on_reply(reply, revision)
-        else:  # whatever became of the chunk, the block has not run
-            self._waiting.on_reply(not_run("the store has got only a part of this large command in time"), NO_REVISION)
+        else:  # whether or not the chunk was stored, the block has not run
+            self._waiting.on_reply(
+                not_run("the upload of this large command to the store did not finish in time"), NO_REVISION
+            )
 
 
 class _Lane:
-    """Blocks that write, or blocks that read. With `defers`, no request waits for an intent. A write ends `intent`."""
+    """A queue that batches either reads or writes into requests.
+
+    With `defers`, the leader defers blocks instead of making them wait for an intent. A write releases `intent`.
+    """
 
     def __init__(self, store: Store, *, writes: bool, defers: bool = False, intent: WriteIntent | None = None) -> None:
         self._defers = defers
@@ -301,7 +319,9 @@ class _Lane:
 
     def add(self, waiting: Waiting) -> None:
         if len(self._waiting) >= WAITING_MAX:
-            waiting.on_reply(not_run(f"{WAITING_MAX} commands wait in this gateway; send fewer at a time"), NO_REVISION)
+            waiting.on_reply(
+                not_run(f"{WAITING_MAX} commands are already queued in this gateway; send fewer at a time"), NO_REVISION
+            )
             return
         self._waiting.append(waiting)
         if not self._is_due and self._under_way < UNDER_WAY_MAX:
@@ -309,7 +329,7 @@ class _Lane:
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self, trouble: str = "") -> None:
-        """`trouble` says what was wrong with the store while the blocks waited."""
+        """Send queued blocks. `problem` describes any store problem that delayed them."""
         self._is_due = False
         store, now = self._store, asyncio.get_running_loop().time()
         while self._waiting and self._under_way < UNDER_WAY_MAX:
@@ -332,7 +352,7 @@ class _Lane:
             future.add_done_callback(partial(self._on_reply, sent, now, timeout_s < _HURRIED_S and not trouble))
 
     def _take(self, now: float, trouble: str) -> list[Waiting]:
-        """Return the blocks of the next request. Fail those that have waited for too long."""
+        """Dequeue the blocks for the next request, failing those that are too close to their deadline."""
         waiting, taken, size_bytes = self._waiting, list[Waiting](), 0
         hurried = now + _HURRIED_S
         while waiting and len(taken) < _BLOCKS_MAX:
@@ -352,7 +372,7 @@ class _Lane:
     def _on_reply(
         self, sent: list[Waiting], sent_at: float, is_hurried: bool, future: asyncio.Future[CommandsResult]
     ) -> None:
-        """`is_hurried` is true if the gateway has left the store little time for the request."""
+        """Dispatch the result of a request. `is_urgent` means that delays in the gateway left it a short timeout."""
         self._under_way -= 1
         store = self._store
         failure = None if future.cancelled() else future.exception()
@@ -362,16 +382,17 @@ class _Lane:
         if failure is not None and not isinstance(failure, (Refused, GatewayBusy)):
             trouble = str(failure)
         else:
-            trouble = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
-        if trouble and (self._defers or not self._writes):  # the other lanes may have waited for the intent of a script
+            trouble = f"the store took {took_s:.1f} s for the previous request" if took_s > _SLOW_S else ""
+        # In other lanes, the delay may be due to a script's write intent.
+        if trouble and (self._defers or not self._writes):
             store.note_trouble(trouble)
         if failure is None and not future.cancelled():
             result = future.result()
             for place, (one, reply) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
-                later = len(sent) - place if self._writes else 0  # blocks that may have taken a revision after this one
+                later = len(sent) - place if self._writes else 0  # each may have advanced the revision
                 store.settle(one, reply, max(0, result.revision - later))
         else:
-            assert isinstance(failure, KvError), f"a call ends with a result or a KvError, not with {failure!r}"
+            assert isinstance(failure, KvError), f"expected a result or a KvError, got {failure!r}"
             for one in sent:
                 store.fail(one, failure, is_alone=len(sent) == 1)
         if self._waiting and not self._is_due:
@@ -379,7 +400,7 @@ class _Lane:
 
 
 def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
-    """Hand out the replies to a request whose outcome was unknown."""
+    """Deliver the late replies to a request whose outcome was unknown."""
     for place, one in enumerate(sent):
         if one.on_late is not None:
             has_run = result.answers and not result.answers[place][:1].isalpha()
@@ -387,27 +408,27 @@ def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
 
 
 def refusal(reply: bytes) -> bytes:
-    """Return the reply to a client whose block got `block_replies.REFUSED` or `TOO_LARGE`."""
+    """Convert `block_replies.REFUSED` or `TOO_LARGE` to an error reply."""
     if reply == block_replies.TOO_LARGE:
-        return error(f"ERR the reply is over the limit of {RESULT_BYTES_MAX} bytes; ask for less at a time")
+        return error(f"ERR reply exceeds the limit of {RESULT_BYTES_MAX} bytes; request less data at a time")
     return error(reply.removeprefix(block_replies.REFUSED).decode())
 
 
 def loading(why: str) -> bytes:
-    """Return the reply for a command that surely did not run, because the store is in trouble."""
+    """Return the error for a command that did not run because the store is unavailable."""
     return LOADING + error(why)[1:]
 
 
 def not_run(why: str) -> bytes:
-    """Return the reply for a command that surely did not run, although the store may be healthy."""
+    """Return the error for a command that did not run, although the store may be healthy."""
     return NOT_RUN + error(why)[1:]
 
 
 def error_reply(failure: KvError) -> bytes:
-    """Return the reply for an error of the store."""
+    """Convert a `KvError` to an error reply."""
     if isinstance(failure, GatewayBusy):
         return not_run(failure.message)
-    if not isinstance(failure, (Refused, Unavailable)):  # only these two say that nothing has changed
+    if not isinstance(failure, (Refused, Unavailable)):  # only these two guarantee that nothing changed
         return error(f"ERR outcome unknown: {failure.message}")
     if isinstance(failure, Refused):
         if failure.code == "quota_exceeded":
@@ -419,4 +440,4 @@ def error_reply(failure: KvError) -> bytes:
         if failure.code == "access_denied":
             return error(f"NOPERM {failure.message}")
         return error(f"ERR {failure.message} [{failure.code}]")
-    return loading(f"the store cannot do this now, and did not: {failure.message} [{failure.code}]")
+    return loading(f"the store is unavailable, so the command did not run: {failure.message} [{failure.code}]")

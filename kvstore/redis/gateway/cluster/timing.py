@@ -1,4 +1,4 @@
-"""Lets coroutines take part in the fair shares of the gateway's time (`TimeShares`)."""
+"""Helpers that apply the gateway's fair CPU scheduling (`TimeShares`) to coroutines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 
 @types.coroutine
 def charged(time: TimeShares, account: Caller, work: Coroutine[Any, Any, _T]) -> Generator[Any, None, _T]:
-    """Await `work`, and charge the time of each of its steps. The time in which it waits is free."""
+    """Await `coroutine` and charge its running time to `account`. Time spent suspended is not charged."""
     thrown: BaseException | None = None
     while True:
         began = time.now()
@@ -30,12 +30,12 @@ def charged(time: TimeShares, account: Caller, work: Coroutine[Any, Any, _T]) ->
         except GeneratorExit:
             work.close()
             raise
-        except BaseException as error:  # such as a cancellation, which is meant for `work`
+        except BaseException as error:  # forward exceptions, such as cancellation, to the coroutine
             thrown = error
 
 
 async def wait_for_time(time: TimeShares, account: Caller) -> None:
-    """Return when the account may work. Do not hold anything meanwhile that other accounts need."""
+    """Wait until `account` is no longer throttled. The caller must not hold resources that other accounts need."""
     while account in time.waiting:
         over = asyncio.Event()
         time.waits(account, over.set)

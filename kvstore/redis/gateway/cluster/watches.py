@@ -1,4 +1,4 @@
-"""Wakes the clients that wait for a key, as with BLPOP. There is one watch for each key, however many wait for it."""
+"""Watches that wake clients blocked in commands such as BLPOP. All waiters on a key share one watch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.redis.storage.stream_records import news_of
 
 
 class Waiter(Protocol):
-    """A client that waits for a change of one of the `records`."""
+    """A client that is waiting for any of `records` to change."""
 
     records: tuple[bytes, ...]
     reads_streams: bool
@@ -20,26 +20,26 @@ class Waiter(Protocol):
 
 
 class _Watched:
-    """A key for which clients wait."""
+    """The watch on one key, and its waiters."""
 
-    __slots__ = ("news", "revision", "task", "waits")
+    __slots__ = ("revision", "stream_state", "task", "waiters")
 
     def __init__(self) -> None:
-        self.waits: dict[Waiter, None] = {}  # in the order in which they came
-        self.revision = 0  # of the last change that was seen
-        self.news: object = ()  # of a stream, when that was
+        self.waits: dict[Waiter, None] = {}  # in arrival order
+        self.revision = 0  # revision of the last event
+        self.news: object = ()  # as of the last event
         self.task: asyncio.Task[None] | None = None
 
 
 class Watches:
-    """The keys for which the clients of a store wait."""
+    """The watches for the blocked clients of one `Store`."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._keys: dict[bytes, _Watched] = {}
 
     def add(self, wait: Waiter, revision: int) -> None:
-        """Have `wait` told of changes after `revision`."""
+        """Register `waiter` to be woken by changes after `revision`."""
         is_late = False
         for key in wait.records:
             watched = self._keys.get(key)
@@ -54,7 +54,7 @@ class Watches:
             wait.wake()
 
     def remove(self, wait: Waiter) -> None:
-        """Forget a client, and let the next one try: there may be more to get."""
+        """Unregister `waiter` and wake the next one, since more elements may be available."""
         for key in wait.records:
             watched = self._keys.get(key)
             if watched is None or wait not in watched.waits:
@@ -73,15 +73,15 @@ class Watches:
             async for event in watch:
                 watched.revision = event.revision
                 if not is_stream:
-                    next(iter(watched.waits)).wake()  # if there is more than it takes, the next one is woken
+                    next(iter(watched.waits)).wake()  # `remove` wakes the next waiter in turn
                     continue
                 news = None if event.record is None else news_of(event.record.value)
                 if news != watched.news:
                     watched.news = news
-                    for wait in tuple(watched.waits):  # each may read the new entry, unless they are of one group
+                    for wait in tuple(watched.waits):  # several clients may read the same entry
                         wait.wake()
         except KvError:
-            # Each client tries again, and then asks for a new watch. If the store cannot be reached, it hears that.
+            # Each client retries and registers a new watch, or receives an error if the store is unreachable.
             del self._keys[key]
             for wait in tuple(watched.waits):
                 wait.wake()

@@ -1,2 +1,1 @@
-"""Commands that the gateway handles instead of just forwarding. Each module registers its own: `client.py` is an
-example."""
+"""Commands that the gateway handles rather than simply forwards. Each module registers its own with `@handler`."""

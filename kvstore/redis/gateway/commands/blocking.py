@@ -1,13 +1,13 @@
-"""Commands that wait until there is something to return, such as BLPOP and XREAD with BLOCK.
+"""Blocking commands, such as BLPOP and XREAD with BLOCK.
 
-The command runs on the store as if it did not wait. If it returns null, the client waits here for a change of one of
-its keys, and the command runs again. Clients that wait for the same key are served in FIFO order.
+The store runs the command without blocking. If it returns null, the gateway waits for one of its keys to change and
+then retries. Clients blocked on the same key are served in FIFO order.
 
-A client may give up while the store takes something for it, or get `ERR outcome unknown` because the store is slow. As
-it can never get what was taken, that goes back to where it was.
+A client may disconnect, or receive `ERR outcome unknown`, while its pop is in flight. Since it will never see the
+popped elements, the gateway pushes them back.
 
-If a client has closed its connection, its blocking command does not run, and neither do the commands after it. In
-Redis, they would wait behind it until the client is dropped.
+Once a client has closed its connection, neither a blocking command nor any command after it runs. In Redis, those
+commands would stay queued until the client is dropped.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from kvstore.redis.protocol.reply import NO_LIST, error
 from kvstore.redis.run import find
 
 _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
-# A client that waits no longer than this gives up soon after. So the last attempt gets only the time that is left.
+# A client with a timeout this short gives up soon after it expires, so retries keep the original deadline.
 _SHORT_S = TIMEOUT_S - 1
 _GIVE_BACK_EVERY_S = 1.0
-# The memory for a key that a client waits for, with its task and its watch.
+# Estimated memory per awaited key, including its task and watch.
 _WATCH_BYTES = 8 * 1024
 _TAKES = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"})
 
 
 class _Wait:
-    """A client that waits."""
+    """A blocking command that is retried until it returns data, times out or is cancelled."""
 
     def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_begun: bool = False) -> None:
-        """`has_begun` is true if the keys had the right type when the client began to wait."""
+        """`types_checked` is true if the keys are known to have had the right type when the client blocked."""
         self._connection = connection
         self._waits = connection.backend.waits_of(connection.store)
         self._store, self._database = connection.store, connection.database
@@ -48,19 +48,19 @@ class _Wait:
         self._writes = find(args).writes
         database = connection.store.root + b"%d/" % connection.database
         self.records = tuple(dict.fromkeys(database + key for key in awaited(args)))
-        """The keys of the records that it waits for."""
+        """The keys of the awaited records."""
         self.reads_streams = args[0][:1] in b"Xx"
         self._is_short = 0 < timeout_s <= _SHORT_S
         self._has_begun = has_begun
         self._is_trying = False
         self._is_woken = False
-        self._end: bytes | None = None  # the reply, if the client should wait no longer
+        self._end: bytes | None = None  # set on cancellation; empty means a null reply
         self._null = b""
         self._timer = asyncio.get_running_loop().call_later(timeout_s, self._cancel, "timeout") if timeout_s else None
         connection.cancel_wait = self._cancel
 
     def wake(self) -> None:
-        """Run the command again, because there may be something now."""
+        """Attempt the command, or schedule another attempt if one is in flight."""
         if self._is_trying:
             self._is_woken = True
             return
@@ -76,7 +76,7 @@ class _Wait:
         self._is_trying = False
         if reply in _NULLS:
             self._has_begun = True
-            self._null = self._connection.encode(NO_LIST)  # whatever the command returns if it may not wait
+            self._null = self._connection.encode(NO_LIST)  # a timeout returns a null array for every command
             if self._end is not None:
                 return self._over(self._end or self._null)
             if self._is_woken:
@@ -89,7 +89,7 @@ class _Wait:
         return self._over(reply)
 
     def _give_back(self, reply: bytes | None) -> None:
-        """Put back what an attempt has taken, because the client will never get it."""
+        """Restore the elements in a reply that the client will never receive."""
         if reply is not None and (command := _opposite(self._args, reply)):
             _put_back(self._store, Block(self._database, 2, (tuple(command),)))
 
@@ -101,15 +101,15 @@ class _Wait:
         return reply
 
     def _cancel(self, why: str) -> None:
-        """End the waiting. `why` is `timeout`, `error`, or empty if the client is gone."""
+        """Unblock the client. `reason` is "timeout", "error", or empty if the client has disconnected."""
         self._end = error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if why == "error" else b""
-        if not self._is_trying:  # otherwise it may still get something, which must not be lost
+        if not self._is_trying:  # an attempt in flight may still pop an element, which must not be lost
             self._connection.began_at = self._connection.backend.now()
             self._connection.send_reply(self._over(self._end or self._null))
 
 
 def _put_back(store: Store, block: Block) -> None:
-    """Run the block that undoes an attempt. Retry it as long as it surely has not run."""
+    """Run a block that undoes a pop, retrying for as long as it is known not to have run."""
     loop = asyncio.get_running_loop()
 
     def done(reply: bytes | None, _revision: int = NO_REVISION) -> None:
@@ -121,8 +121,10 @@ def _put_back(store: Store, block: Block) -> None:
 
 
 def _opposite(args: Command, reply: bytes) -> Command:
-    """Return the command that puts back what a command has taken, by its reply. It is empty if nothing is lost: what
-    moved is in another list, and entries of a stream are pending."""
+    """Return the command that restores the elements popped in `reply`, or an empty list if none would be lost.
+
+    Moved elements are safe in their destination list, and stream entries remain pending.
+    """
     name = args[0].upper()
     if reply[:1] != b"*" or reply in _NULLS or name not in _TAKES:
         return []
@@ -136,13 +138,12 @@ def _opposite(args: Command, reply: bytes) -> Command:
         return [b"LPUSH" if is_left else b"RPUSH", key, *reversed(taken[0])]
     pairs = taken[0] if name == b"BZMPOP" else [taken]
     scores = [part for member, score in pairs for part in (b"%r" % score if type(score) is float else score, member)]
-    return [b"ZADD", key, b"NX", *scores]  # a newer score stays
+    return [b"ZADD", key, b"NX", *scores]  # NX preserves a newer score
 
 
 def run_blocking(connection: Connection, args: Command) -> bytes | None:
-    """Run a command that may wait."""
     waits = find(args).waits
-    assert waits is not None, "only such commands come here"
+    assert waits is not None, "not a blocking command"
     timeout_s = waits(args)
     if timeout_s is not None:
         if connection.has_sent_all:
@@ -161,8 +162,7 @@ def run_blocking(connection: Connection, args: Command) -> bytes | None:
 
 
 class _Since:
-    """Replaces each `$` of an XREAD by the last id that its stream has now. Otherwise, a later attempt would miss what
-    came in the meantime."""
+    """Resolves each `$` in an XREAD to the stream's current last ID, so that retries do not miss new entries."""
 
     def __init__(self, connection: Connection, args: Command, timeout_s: float) -> None:
         self._connection = connection
@@ -192,12 +192,12 @@ class _Since:
 
 
 def _ids(args: Command) -> Command:
-    """Return the ids of an XREAD: one for each key, at its end."""
+    """Return the trailing ID arguments of an XREAD, one per key."""
     return args[len(args) - len(awaited(args)) :]
 
 
 def _last_id(reply: bytes) -> bytes:
-    """Return the last id in the reply to XINFO STREAM, or 0-0 if there is no such stream."""
+    """Return the last ID from an XINFO STREAM reply, or 0-0 if the stream does not exist."""
     if reply[:1] not in b"*%":
         return b"0-0"
     parts = split(reply[reply.index(b"\n") + 1 :])

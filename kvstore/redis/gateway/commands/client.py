@@ -1,7 +1,7 @@
-"""Commands about the connection itself: HELLO, AUTH, CLIENT, SELECT, QUIT, RESET and ACL WHOAMI.
+"""Connection commands: HELLO, AUTH, CLIENT, SELECT, QUIT, RESET and ACL WHOAMI.
 
-A client proves who it is with the name and the secret of an access key. Without AUTH, a client on the same machine has
-the rights of the gateway's own access key, and any other client may do nothing.
+A client authenticates with the name and secret of an access key. Without AUTH, local clients use the gateway's own
+access key by default, and remote clients are denied.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_e
 from kvstore.redis.protocol.numbers import integer, natural
 
 VERSION = "7.0.15"
-"""The version of Redis that this gateway behaves like. Some libraries use it to decide what they may send."""
+"""The Redis version that the gateway emulates. Some libraries use it for feature detection."""
 _DEFAULT_USER = b"default"
 _OK = b"+OK\r\n"
-# The beginnings of the codes with which a node and the gateway refuse each other.
+# Error code prefixes that indicate a failed handshake with a node rather than a wrong password.
 _NOT_THE_PASSWORD = ("tls_", "certificate_", "wrong_cluster", "version_mismatch")
 
 
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
-    """Use the rights of an access key from now on. Raises `CommandError(WRONGPASS)` or `KvError`."""
+    """Authenticate the connection with an access key. Raises `CommandError` or `KvError`."""
     try:
         store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
     except (ValueError, Refused) as failure:
@@ -124,7 +124,7 @@ def reset(connection: Connection, args: Command) -> bytes:
     "ACL",
     -2,
     {b"WHOAMI": Right.LOGIN},
-    advice="Use `kvstore access` to manage access keys; here is only ACL WHOAMI.",
+    advice="Only ACL WHOAMI is supported. Use `kvstore access` to manage access keys.",
     is_local=True,
 )
 def acl(connection: Connection, args: Command) -> bytes:
@@ -164,7 +164,7 @@ def _described(connection: Connection) -> str:
 @handler(
     "CLIENT",
     -2,
-    # LIST, KILL and UNBLOCK reach only the connections of the same access key.
+    # LIST, KILL and UNBLOCK are restricted to `_visible_connections`.
     dict.fromkeys(b"GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK".split(), Right.LOGIN),
     is_local=True,
 )
@@ -182,7 +182,7 @@ def _set_name(connection: Connection, args: Command) -> str:
 
 
 def _fits(option: bytes, value: bytes) -> Callable[[Connection], bool]:
-    """Return which connections an option chooses, such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
+    """Return a connection predicate for a filter such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
     name, text = option.upper(), value.decode(errors="replace")
     if name == b"ID":
         number = natural(value, "ERR client-id should be greater than 0", 1)
@@ -200,13 +200,15 @@ def _fits(option: bytes, value: bytes) -> Callable[[Connection], bool]:
     raise syntax_error()
 
 
-# A gateway has no replicas.
+# A gateway has no replicas, so the replication types match no connection.
 _HAS_SUBSCRIBED = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA": None, b"SLAVE": None}
 
 
 def _reached(connection: Connection) -> list[Connection]:
-    """Return the open connections that a client may see and end: those with the same access key. A client with the
-    rights of the gateway itself reaches all."""
+    """Return the open connections that a client may list and kill.
+
+    These are the connections with the same access key, or all of them if the client uses the gateway's own permissions.
+    """
     own = connection.backend.own
     found = [one for one in connection.connections.by_id.values() if not one.is_closing]
     if connection.store is own:
@@ -227,7 +229,7 @@ def _list(connection: Connection, args: Command) -> bytes:
 
 
 def _kill(connection: Connection, args: Command) -> str | int:
-    """End connections: `CLIENT KILL ip:port`, or `CLIENT KILL ID id ADDR ip:port USER name SKIPME yes`."""
+    """Handle `CLIENT KILL ip:port` and `CLIENT KILL ID id ADDR ip:port USER name SKIPME yes`."""
     connections = _reached(connection)
     if len(args) == 1:
         found = list(filter(_fits(b"ADDR", args[0]), connections))
@@ -273,18 +275,18 @@ def _set_replies(connection: Connection, args: Command) -> str:
 
 
 def _set_info(connection: Connection, args: Command) -> str:
-    """Do nothing: a client only tells its name and version."""
+    """Accept and ignore the client library's name and version."""
     return "OK"
 
 
 def _set_no_evict(connection: Connection, args: Command) -> str:
-    """Do nothing: a client cannot keep more than its fair share of the memory."""
+    """Accept and ignore the flag, since no client may exceed its fair share of memory."""
     if args[0].upper() not in (b"ON", b"OFF"):
         raise syntax_error()
     return "OK"
 
 
-# Subcommand -> the least and the largest number of arguments, and the function.
+# Subcommand -> (minimum argument count, maximum argument count, handler).
 _CLIENT: dict[str, tuple[int, int, Callable[[Connection, Command], object]]] = {
     "ID": (0, 0, lambda connection, _: connection.id),
     "GETNAME": (0, 0, lambda connection, _: connection.name or None),

@@ -22,7 +22,7 @@ from kvstore.redis.protocol.reply import Members, Reply
 @handler("FCALL_RO", -3, Right.REDIS)
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
-    with suppress(CommandError):  # the sandbox returns this error, if it finds the function
+    with suppress(CommandError):  # the sandbox reports this error after looking up the function
         keys = list(keys_of(args))
     run_code(connection, args, keys)
 
@@ -101,7 +101,10 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
 
 
 def _with(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:
-    """Return the old and the new libraries. Raises `CommandError`, with `quote` around the name of a library."""
+    """Merge `new` into `old`. Raises `CommandError` on a name clash, unless `replaces` is true.
+
+    `quote` surrounds the library name in the error message.
+    """
     by_name = {library.name: library for library in old}
     for library in new:
         if by_name.pop(library.name, None) is not None and not replaces:

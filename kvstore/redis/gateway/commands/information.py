@@ -1,4 +1,4 @@
-"""Commands about the server: INFO, CONFIG, COMMAND, SENTINEL and others. Programs ask them when they start."""
+"""Server commands such as INFO, CONFIG, COMMAND and SENTINEL, which applications typically send at startup."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from kvstore.shares import ADMINS
 from kvstore.system.descriptors import current_limit, shares_of
 
 _OK = b"+OK\r\n"
-# The sections of INFO that need the store. All but `Keyspace` and `Memory` need it only to learn the client's rights.
+# INFO sections that query the store. Apart from Keyspace and Memory, they do so only to check the client's permissions.
 _WITH_COUNTS = frozenset({"clients", "memory", "stats", "commandstats", "errorstats", "keyspace"})
 _DEFAULT = frozenset({"server", "persistence", "replication", "cluster", *_WITH_COUNTS} - {"commandstats"})
 
 
 @handler("INFO", -1, Right.LOGIN, is_local=True)
 def info(connection: Connection, args: Command) -> bytes | None:
-    """Never fails: libraries send it when they connect, and some give up after an error."""
+    """Handle INFO. This never fails, because libraries send it on connecting and some give up after an error."""
 
     async def run() -> bytes:
         await read_counts(connection)
@@ -40,7 +40,7 @@ def info(connection: Connection, args: Command) -> bytes | None:
 
 
 async def read_counts(connection: Connection) -> None:
-    """Ask the store for `Store.counts`. If it is unavailable, the last ones stay, and INFO shows their age."""
+    """Refresh `Store.counts`. If the store is unavailable, the old counts are kept and INFO reports their age."""
     store = connection.store
     reply, revision = await store.ask(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
     if reply[:1] == b"*":
@@ -48,15 +48,15 @@ async def read_counts(connection: Connection) -> None:
         reader.feed(reply)
         size_bytes, databases = reader.gets()
         store.counts = Counts(size_bytes, databases, connection.backend.now())
-    elif revision != NO_REVISION or reply.startswith(NOAUTH):  # no right to Redis keys
+    elif revision != NO_REVISION or reply.startswith(NOAUTH):  # the client may not access Redis keys
         store.counts = None
 
 
 def info_text(connection: Connection, args: Command) -> bytes:
-    """Return the reply to INFO, with the counts that `read_counts` has got. Unknown and hidden fields are left out.
+    """Render the INFO reply from the cached counts, omitting unknown and restricted fields.
 
-    A client sees the statistics of the whole gateway if it may read all Redis keys, or if it controls the gateway.
-    Otherwise it sees only those of its own access key.
+    Admins and clients that may read all Redis keys see gateway-wide statistics. Other clients see only those of their
+    own access key.
     """
     backend, connections, counts = connection.backend, connection.connections, connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
@@ -108,7 +108,7 @@ def info_text(connection: Connection, args: Command) -> bytes:
         "Errorstats": {f"errorstat_{code.decode()}": f"count={count}" for code, count in counted.errors.items()},
         "Cluster": {"cluster_enabled": 0},
         "Keyspace": {
-            f"db{number}": f"keys={keys},expires={expires},avg_ttl=0"  # 0 is Redis's way to say that it is unknown
+            f"db{number}": f"keys={keys},expires={expires},avg_ttl=0"  # in Redis, avg_ttl=0 means unknown
             for number, keys, expires in (() if counts is None else counts.databases)
         },
     }
@@ -120,7 +120,7 @@ def info_text(connection: Connection, args: Command) -> bytes:
 
 
 def _sections(args: Command) -> set[str]:
-    """Return the sections that an INFO asks for, in small letters."""
+    """Return the lowercase names of the requested INFO sections."""
     wanted = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
     if wanted & {"all", "everything"}:
         return {*_DEFAULT, "commandstats"}
@@ -134,7 +134,7 @@ def _calls_text(calls: Calls) -> str:
 
 
 def _for_people(size_bytes: int) -> str:
-    """Return a size as Redis writes it, such as `1.50M`."""
+    """Format a size as Redis does, for example `1.50M`."""
     power = min(4, max(0, size_bytes.bit_length() - 1) // 10)
     return f"{size_bytes / 1024**power:.2f}{'BKMGT'[power]}" if power else f"{size_bytes}B"
 
@@ -149,8 +149,8 @@ def _reset_statistics(connection: Connection) -> None:
 # --- CONFIG -----------------------------------------------------------------------------------------------------------
 
 _EVENTS = "notify-keyspace-events"
-_EVENT_CLASSES = "g$lshzxetd"  # those that `A` stands for
-# Settings that programs read. They cannot be changed.
+_EVENT_CLASSES = "g$lshzxetd"  # the classes that `A` expands to
+# Read-only settings that applications commonly query.
 _FIXED = {
     "appendfsync": "always",
     "appendonly": "yes",
@@ -161,8 +161,8 @@ _FIXED = {
     "save": "",
     "timeout": "0",
 }
-# Settings of how Redis holds keys in memory. They change nothing, and each access key sees the values that it has set.
-_SETTING_CHARS_MAX = 64  # they are numbers, `yes` or `no`
+# Redis tuning settings are accepted but have no effect. Each access key reads back the values that it has set.
+_SETTING_CHARS_MAX = 64  # valid values are numbers, `yes` or `no`
 _WITHOUT_EFFECT = {
     "hash-max-listpack-entries",
     "hash-max-listpack-value",
@@ -227,12 +227,14 @@ def _set_config(connection: Connection, args: Command) -> bytes | None:
     for name in given:
         if name != _EVENTS and name not in _WITHOUT_EFFECT:
             if name in _FIXED:
-                raise CommandError(f"ERR CONFIG SET failed (possibly related to argument '{name}') - it is fixed here")
+                raise CommandError(
+                    f"ERR CONFIG SET failed (possibly related to argument '{name}') - this setting is fixed"
+                )
             raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
     events = given.pop(_EVENTS, None)
     letters = None if events is None else _event_letters(events)
     if any(len(value) > _SETTING_CHARS_MAX for value in given.values()):
-        raise CommandError(f"ERR CONFIG SET failed - a value may have {_SETTING_CHARS_MAX} characters")
+        raise CommandError(f"ERR CONFIG SET failed - values are limited to {_SETTING_CHARS_MAX} characters")
     connection.store.settings.update(given)
     if letters is None:
         return _OK
@@ -241,7 +243,7 @@ def _set_config(connection: Connection, args: Command) -> bytes | None:
 
 
 def _event_letters(text: str) -> str:
-    """Return the letters in the order in which Redis shows them. Raises `CommandError` for an unknown one."""
+    """Return the event flags in Redis's canonical order. Raises `CommandError` for an unknown flag."""
     if set(text) - set("A" + _EVENT_CLASSES + "KEmn"):
         raise CommandError(
             f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS}') - Invalid event class character. Use "
@@ -293,12 +295,12 @@ def command(connection: Connection, args: Command) -> bytes:
     raise wrong_count(f"command|{what.decode().lower()}")
 
 
-# --- replication and persistence: the cluster does both by itself -----------------------------------------------------
+# --- replication and persistence (handled by the cluster) -------------------------------------------------------------
 
 
 @handler("WAIT", 3, Right.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
-    """Returns how many other nodes surely have all writes of the client: a majority has each acknowledged write."""
+    """Return the number of followers guaranteed to hold the client's writes, each of which has reached a majority."""
     return connection.encode(connection.backend.replicas)
 
 
@@ -332,8 +334,10 @@ def lastsave(connection: Connection, args: Command) -> bytes:
     is_local=True,
 )
 def sentinel(connection: Connection, args: Command) -> bytes:
-    """Reply as a Sentinel whose only master is this gateway. So a client can name the active gateway and the standby
-    as its Sentinels, and uses the first one that replies."""
+    """Reply as a Sentinel whose only master is this gateway.
+
+    A client can then fail over by listing the active and standby gateways as its Sentinels.
+    """
     what = args[1].upper()
     host, _, port = connection.local_address.rpartition(":")
     host = host.strip("[]")

@@ -1,4 +1,4 @@
-"""SUBSCRIBE and its like, PUBLISH and PUBSUB. `gateway/cluster/channels.py` carries the messages."""
+"""Pub/sub commands. Messages are delivered by `gateway/cluster/channels.py`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kvstore.redis.gateway.connections.rights import Right
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 
-# If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
-# subscriptions that the client has sent together begin at the same moment.
+# How long permission to read messages is cached, so that pipelined subscriptions take effect together.
 _MAY_SUBSCRIBE_S = 1.0
-# One command runs in one loop iteration. After a reconnect, libraries subscribe to all their channels at once.
+# A command runs within one event loop iteration. The limit is generous because libraries resubscribe to all their
+# channels in a single command after reconnecting.
 _NAMES_MAX = 50_000
 
 
 def _check_names(args: Command) -> None:
     if len(args) - 1 > _NAMES_MAX:
-        raise CommandError(f"ERR one command may name {_NAMES_MAX} channels or patterns; ask for less at a time")
+        raise CommandError(f"ERR a command is limited to {_NAMES_MAX} channels or patterns; send fewer at a time")
 
 
 def _count(connection: Connection) -> int:
@@ -31,7 +31,7 @@ def _count(connection: Connection) -> int:
 @handler("SUBSCRIBE", -2, Right.KEYS)
 @handler("PSUBSCRIBE", -2, Right.KEYS)
 def subscribe(connection: Connection, args: Command) -> bytes | None:
-    """Subscribes at once: a program may publish from another connection before it has read this reply."""
+    """Subscribe immediately, because the application may publish on another connection before reading the reply."""
     _check_names(args)
     channels, verb = connection.backend.channels, args[0].lower()
     is_pattern = verb == b"psubscribe"
@@ -61,7 +61,7 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
             channels.subscribing.remove(ended)
             ended.set_result(None)
         connection.may_subscribe_until = connection.backend.now() + _MAY_SUBSCRIBE_S
-        connection.push(b"".join(replies + later))  # a client also gets them after CLIENT REPLY OFF
+        connection.push(b"".join(replies + later))  # sent even after CLIENT REPLY OFF
         return b""
 
     connection.work(run())
@@ -85,7 +85,7 @@ def unsubscribe(connection: Connection, args: Command) -> bytes:
 
 @handler("PUBLISH", 3, Right.KEYS)
 def publish(connection: Connection, args: Command) -> None:
-    """Returns how many clients of this gateway get the message, as each node of a Redis cluster does."""
+    """Publish a message. As in Redis Cluster, the reply counts only local subscribers."""
     channels = connection.backend.channels
 
     async def count() -> bytes:

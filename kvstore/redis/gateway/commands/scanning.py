@@ -1,4 +1,4 @@
-"""Commands that look at all keys or members, and may take several requests: SCAN and its like, and FLUSHDB."""
+"""Commands that traverse all keys or members over several requests: the SCAN family, FLUSHDB and FLUSHALL."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def flush(connection: Connection, args: Command) -> None:
         if reply == b":0\r\n":
             return b"+OK\r\n"
         if reply == b":1\r\n":
-            # A client that has given up may write new keys already. They must stay.
+            # A client that has timed out may already be writing new keys, which must not be deleted.
             if connection.is_closing or connection.has_given_up:
-                return error("ERR partly done: some keys are deleted, and the client has closed its connection")
+                return error("ERR partly done: some keys were deleted before the client closed its connection")
             connection.has_run = True
             connection.renew()
             connection.run(command, flushed, writes=True)
@@ -48,6 +48,6 @@ def flush(connection: Connection, args: Command) -> None:
         if is_first:
             return reply
         why = decoded(reply[1:].rstrip())
-        return error(f"ERR partly done: some keys are deleted, so send the command again. Its last step got: {why}")
+        return error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {why}")
 
     connection.run(command, partial(flushed, is_first=True), writes=True)

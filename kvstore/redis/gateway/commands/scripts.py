@@ -36,7 +36,7 @@ def run_script(connection: Connection, args: Command) -> bytes | None:
 
 
 def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) -> None:
-    """Run a script or function, together with those that follow it in the client's pipeline, and reply."""
+    """Run a script or function, batched with any that are pipelined behind it, and send the replies."""
     pipeline = _Pipeline(connection)
     connection.run_in_sandbox(
         ScriptRun(
@@ -52,7 +52,7 @@ def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) ->
 
 
 class _Pipeline:
-    """A `Pipeline` (`contention.py`): the scripts and functions that follow the one that a connection runs now."""
+    """The scripts and functions queued behind a connection's current one. Implements `contention.Pipeline`."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -66,13 +66,13 @@ class _Pipeline:
         self.parts = []
 
     def on_reply(self, reply: bytes, revision: int) -> None:
-        if revision == NO_REVISION:  # the same error for each of them
+        if revision == NO_REVISION:  # repeat the error for every script
             self._connection.send_reply(self._connection.told(reply) * (1 + len(self.parts)))
         else:
             self._connection.reply_at(reply, revision)
 
     def _part_of(self, args: Command) -> Part | None:
-        """Return a command as a sandbox gets it, or None if it has to run by itself."""
+        """Convert a command to a `Part`, or return None if it cannot join the batch."""
         connection = self._connection
         if args[0].upper() not in RUN_LUA:
             return None

@@ -1,7 +1,7 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-The commands of a transaction wait here, and go to the store as one block. WATCH notes the revisions of keys. The store
-runs the block only if they are still the same.
+The gateway queues a transaction's commands and sends them to the store as one block. WATCH records the revisions of
+keys, and the store runs the block only if they are unchanged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import NO_LIST, error
 
-# The replies that the gateway makes itself, such as that to CLIENT LIST, in one transaction.
+# Per-transaction limit on replies that the gateway generates itself, such as CLIENT LIST.
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024
 
 
@@ -37,7 +37,6 @@ def multi(connection: Connection, args: Command) -> bytes:
 
 
 def _leave(connection: Connection) -> None:
-    """End the transaction, and watch nothing any more."""
     connection.transaction = None
     connection.watched.clear()
 
@@ -71,7 +70,8 @@ def watch(connection: Connection, args: Command) -> bytes | None:
         for key, revision in zip(args[1:], revisions, strict=True):
             if (database, key) not in connection.watched:
                 connection.watched_bytes += len(key) + 5 * OVERHEAD_BYTES
-            # The client may read a key that comes and goes after this. So it matters since when there was none.
+            # For a missing key, store the negated current revision, so that EXEC can detect that the key was created
+            # and deleted again in between.
             connection.watched.setdefault((database, key), WatchedKey(database, key, revision or -at_revision))
         return b"+OK\r\n"
 
@@ -95,13 +95,13 @@ def execute(connection: Connection, args: Command) -> bytes | None:
 
 
 class _Execution:
-    """A transaction on its way to the store."""
+    """An EXEC in progress."""
 
     def __init__(self, connection: Connection, commands: list[Command], watched: tuple[WatchedKey, ...]) -> None:
         self._connection = connection
         self._commands = commands
         self._watched = watched
-        # The others are handled here, when the store has run these.
+        # Local commands run in the gateway after the store has run the rest.
         self._stored = [args for args in commands if not _is_local(args)]
 
     def begin(self) -> None:
@@ -116,7 +116,7 @@ class _Execution:
         connection.store.run(block, self._on_reply, writes=writes, size_bytes=size_bytes, until=connection.until)
 
     def _run_in_sandbox(self) -> None:
-        """Run the transaction here, because it has scripts, or replies that are too large for one request."""
+        """Run a transaction that contains scripts or cursors, or whose replies are too large for one request."""
         connection = self._connection
 
         async def run() -> None:
@@ -163,18 +163,18 @@ class _Execution:
             reply = b"*%d\r\n%b" % (len(self._commands), block_reply)
             for args in self._commands:
                 if args[0].upper() == b"SELECT":
-                    with suppress(CommandError):  # the client gets this error as the reply to the command
+                    with suppress(CommandError):  # already reported in the reply to this SELECT
                         connection.select(args[1])
         connection.send_reply(reply)
 
     def _with_local(self, stored: list[bytes]) -> bytes:
-        """Return all replies in order: those of the store, and those that are handled here."""
+        """Run the local commands and merge their replies with the store's, in command order."""
         replies, rest, local_bytes = [], iter(stored), 0
         for args in self._commands:
             if not _is_local(args):
                 replies.append(next(rest))
             elif local_bytes > _LOCAL_BYTES_MAX:
-                replies.append(error("ERR not run: the replies before it are too large"))
+                replies.append(error("ERR not run: the preceding replies are too large"))
             else:
                 name = args[0].upper()
                 replies.append((info_text if name == b"INFO" else HANDLERS[name])(self._connection, args) or b"")

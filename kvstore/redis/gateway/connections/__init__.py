@@ -1,1 +1,1 @@
-"""The connections of Redis clients. Begin with `connection.py`; `backend.py` holds the state that they share."""
+"""Redis client connections. Start with `connection.py`; `backend.py` holds their shared state."""

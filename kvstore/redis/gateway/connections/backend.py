@@ -1,6 +1,6 @@
-"""The parts that all connections of a gateway use: clients of the cluster, scripts, cursors and channels.
+"""State shared by all connections of a gateway: cluster clients, scripts, cursors and channels.
 
-The gateway has a client of the cluster with its own access key, and one for each access key that its clients show.
+The gateway keeps one cluster client for its own access key, and one for each key that its clients authenticate with.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from kvstore.redis.gateway.scripts.texts import Texts
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.shares import ADMINS, TimeShares, Usage
 
-# Clients of the cluster that are kept for the access keys of clients. Each has a few connections.
+# Limit on cached cluster clients, each of which holds a few connections.
 _STORES_MAX = 1_000
 LOG_IN_S = 4.0
-# Secrets that are being tried at one time. Each has a client of the cluster meanwhile.
+# Limit on concurrent login attempts, each of which needs its own cluster client.
 _LOG_INS_MAX = 128
 
 Connect = Callable[["Credentials | None"], Client]
-"""Returns a client of the cluster that shows this access key."""
+"""A factory for cluster clients that authenticate with the given access key."""
 
 
 class Backend:
-    """`replicas` is how many nodes surely have a write besides the leader."""
+    """Shared gateway state. `replicas` is the number of followers guaranteed to hold a committed write."""
 
     def __init__(
         self, connect: Connect, own: Credentials | None, sandboxes: Sandboxes, in_use: Callable[[], set[Store]]
     ) -> None:
-        """`own` is the access key of the gateway itself. `in_use` returns the stores that connections use."""
+        """`credentials` is the gateway's own access key. `in_use` returns the stores that have connections."""
         self._connect = connect
         self._in_use = in_use
         self.sandboxes = sandboxes
-        self.chance = random.Random()  # noqa: S311  # for pauses, cursors and the commands that choose a member
+        self.chance = random.Random()  # noqa: S311  # for jitter, cursors and random member selection
         self.time = TimeShares(self.now, lambda *timer: asyncio.get_running_loop().call_later(*timer))
         client = connect(own)
         self.own = Store(client, REDIS_ROOT, self.chance)
@@ -72,7 +72,7 @@ class Backend:
         return int(time.time())
 
     def random_number(self) -> int:
-        """Return a number from 1 on that no other gateway is likely to choose. Lua and JavaScript hold it exactly."""
+        """Return a random positive integer that is unlikely to collide, and is exact in Lua and JavaScript."""
         return self.chance.getrandbits(52) + 1
 
     def begin(self, work: Coroutine[object, object, None]) -> None:
@@ -89,19 +89,18 @@ class Backend:
         self.sandboxes.close()
         for store in (self.own, *self._stores.values()):
             await store.client.close()
-        await asyncio.sleep(0)  # the loop closes the sockets of the sandboxes in its next iteration
+        await asyncio.sleep(0)  # let the event loop close the sandbox sockets
 
     async def authenticate(self, name: str, secret: str, host: str) -> Store:
-        """Return the store for the clients with this access key. `host` is the address of the client. Raises `KvError`
-        or `ValueError`."""
+        """Verify an access key presented by `host` and return its store. Raises `KvError` or `ValueError`."""
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
-            await store.client.status(timeout=LOG_IN_S)  # raises if the access key was revoked since
+            await store.client.status(timeout=LOG_IN_S)  # raises if the access key has since been revoked
             return store
         if credentials not in self._logging_in:
             if not self._log_ins.allows(_LOG_INS_MAX, host):
-                raise GatewayBusy("too many clients of this address are logging in; open fewer connections at a time")
+                raise GatewayBusy("too many concurrent logins from this address; open fewer connections at a time")
             self._log_ins.add(host)
             self._logging_in[credentials] = asyncio.get_running_loop().create_task(self._log_in(credentials, host))
         return await self._logging_in[credentials]
@@ -116,7 +115,7 @@ class Backend:
                 raise
             if len(self._stores) >= _STORES_MAX:
                 self._forget_store()
-            caller = ADMINS if status.node_id else credentials.name  # only an admin key is told the id of a node
+            caller = ADMINS if status.node_id else credentials.name  # only admin keys can see node IDs
             self._stores[credentials] = Store(client, REDIS_ROOT, self.chance, caller, credentials.name)
             return self._stores[credentials]
         finally:
@@ -124,7 +123,7 @@ class Backend:
             self._log_ins.add(host, -1)
 
     def _forget_store(self) -> None:
-        """Close the oldest client of the cluster that nobody uses."""
+        """Close the oldest unused cluster client."""
         used = self._in_use()
         for credentials, store in self._stores.items():
             if store not in used and store not in self.channels.feeds:

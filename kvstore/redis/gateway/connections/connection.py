@@ -1,23 +1,21 @@
-"""The connection of one client: its commands in, and the replies out, in the same order.
+"""A client connection, which reads commands and writes their replies in order.
 
-Commands that only need the store are *plain*. All plain commands that have arrived run together, as one block. Other
-commands run one at a time: `commands/` has them. While a command waits for its reply, those after it wait as well. Only
-scripts that follow each other may `join`.
+Commands that need only the store are *plain*, and consecutive plain commands run together as one block. All others (see
+`commands/`) run one at a time and block the commands behind them, except that consecutive scripts may be batched.
 
-Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands or `QUEUE_BYTES_MAX` wait. While a client
-leaves `UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
-subscribed to more than it can read.
+Every buffer is bounded. Reading pauses while the queue holds `QUEUE_MAX` commands or `QUEUE_BYTES_MAX` bytes. Execution
+pauses while the output buffer exceeds `UNREAD_BYTES_MAX`. If a pub/sub message arrives in that state, the subscriber
+cannot keep up and is disconnected.
 
-All that a connection holds counts in the fair share of its access key. If it grows beyond that share, it is closed. A
-client that has not logged in is a *stranger*. It is not read while one of its commands waits, and it may send only
-small ones.
+A connection's memory counts towards the fair share of its access key, and the connection is closed if it outgrows that
+share. An unauthenticated client may send only small commands, and is not read from while one is pending.
 
-The gateway's time for a connection is charged to its access key, or to the address of a stranger. While these have used
-too much time, their connections begin no command, and are hardly read (`TimeShares`).
+CPU time is charged to the access key, or to the client's address before authentication. While an account is throttled
+(`TimeShares`), its connections start no commands and reading is mostly paused.
 
-If a client closes or resets its connection, the commands that have arrived still run, up to the first blocking one.
-Until then the connection keeps its place and its memory in the pools, so closed connections cannot pile up. If the
-gateway ends a connection, as for QUIT or CLIENT KILL, the commands that wait are dropped.
+If the client closes or resets the connection, commands already received still run, up to the first blocking one. The
+connection keeps its slot and memory share until then, so closed connections cannot pile up. If the gateway closes it,
+as for QUIT or CLIENT KILL, queued commands are dropped.
 """
 
 from __future__ import annotations
@@ -75,38 +73,43 @@ from kvstore.system.tls.transport import TlsStream
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
-# Programs send pipelines of some thousand commands, and read the replies only afterwards.
+# Applications pipeline thousands of commands before reading any reply.
 QUEUE_MAX = 10_000
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
-# The memory of all connections that have logged in. The share of one access key has room for the largest reply.
+# Memory pool for authenticated connections. One access key's share can hold the largest reply.
 MEMORY_BYTES_MAX = 1024 * 1024 * 1024
-# The memory of all strangers. A client may send further commands right after AUTH, and one read takes up to 256 KiB.
+# Memory pool for unauthenticated connections. Commands may be pipelined behind AUTH, and one read returns up to 256
+# KiB.
 STRANGERS_BYTES_MAX = 32 * 1024 * 1024
 _STRANGER_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
-# Each connection may hold this much, even if a pool is used up. It is enough to log in, and for most commands.
+# Available to every connection even when its pool is exhausted. Enough for authentication and most commands.
 _GRANTED_BYTES = 4 * 1024
-# After this many commands that need no store, as many KiB of their replies, or this time, other clients are served.
+# Yield to other clients after this much work or time. Each non-plain command and each KiB of reply is one unit of work.
 _AT_ONCE_MAX, _AT_ONCE_S = 256, 0.005
-# Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
+# Limits per block, so that a long pipeline does not delay other clients.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
-# If a client closes this long after its last bytes, it has given up waiting. Few clients have a shorter timeout.
+# A client that closes this long after it last sent data is assumed to have timed out. Few use a shorter timeout.
 _GIVES_UP_S = 0.9
-# The gateway handles a local command in one iteration of its loop, and each argument may add to the reply.
+# A local command runs within one event loop iteration, and each argument may add to the reply.
 _LOCAL_ARGUMENTS_MAX = 10_000
-# The memory of the largest transaction that the store takes.
+# Memory needed by the largest transaction that the store accepts.
 _TRANSACTION_BYTES_MAX = BLOCK_BYTES_MAX + OVERHEAD_BYTES * (BLOCK_ARGUMENTS_MAX + BLOCK_COMMANDS_MAX)
 
 
 Handle = Callable[["Connection", Command], "bytes | None"]
-"""Gets the connection and the whole command. Returns the reply, or None if it calls `Connection.send_reply` later."""
+"""Handles a command. Returns the reply, or None if it will call `Connection.send_reply` later."""
 
 
 class Handler(Struct, frozen=True):
-    """`count` is the number of arguments with the name, or the least number as a negative one. `needs` is the right for
-    the command, or for each subcommand. A subcommand that it does not name is refused, with the `advice`. `is_local` is
-    true if the handler never needs the store, so a transaction may contain the command."""
+    """A command that the gateway handles itself.
+
+    - `count`: the arity, including the command name. A negative value is a minimum.
+    - `needs`: the required permission, or one per subcommand.
+    - `is_local`: whether the handler can run without the store, which allows it in a transaction.
+    - `advice`: a hint appended to the error for an unknown subcommand.
+    """
 
     handle: Handle
     count: int
@@ -115,7 +118,7 @@ class Handler(Struct, frozen=True):
     advice: str
 
     def __call__(self, connection: Connection, args: Command) -> bytes | None:
-        """Run a command that has passed `check`, and whose right the client has. An error of the command is a reply."""
+        """Run a validated and authorised command. A `CommandError` becomes an error reply."""
         try:
             if not isinstance(self.needs, Right) and len(args) == 2 and args[1].upper() == b"HELP":
                 names = sorted(name.decode() for name in self.needs if name)
@@ -125,11 +128,11 @@ class Handler(Struct, frozen=True):
             return error(wrong.text)
 
     def check(self, args: Command) -> Right:
-        """Return the right that a call needs. Raises `CommandError` if it has none, or a wrong number of arguments."""
+        """Return the permission that a call requires. Raises `CommandError` for a bad subcommand or argument count."""
         if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
             raise wrong_count(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
-            raise CommandError(f"ERR this command may have {_LOCAL_ARGUMENTS_MAX} arguments; ask for less at a time")
+            raise CommandError(f"ERR this command is limited to {_LOCAL_ARGUMENTS_MAX} arguments; send fewer at a time")
         if isinstance(self.needs, Right):
             return self.needs
         what = args[1][:128] if len(args) > 1 else b""
@@ -149,7 +152,7 @@ HANDLERS: dict[bytes, Handler] = {}
 def handler(
     name: str, count: int, needs: Right | Mapping[bytes, Right], *, is_local: bool = False, advice: str = ""
 ) -> Callable[[Handle], Handle]:
-    """Register the function as the handler of a command."""
+    """Register the decorated function as a command handler."""
 
     def register(handle: Handle) -> Handle:
         HANDLERS[name.encode()] = Handler(handle, count, needs, is_local, advice)
@@ -159,8 +162,10 @@ def handler(
 
 
 class Transaction:
-    """The commands between MULTI and EXEC. `is_broken` is true if one of them was refused. EXEC checks the `rights`
-    that they need."""
+    """The commands queued between MULTI and EXEC.
+
+    `has_errors` is true if any of them was rejected. Their `permissions` are checked at EXEC.
+    """
 
     def __init__(self) -> None:
         self.rights: dict[Right, None] = {}
@@ -169,7 +174,7 @@ class Transaction:
         self.is_broken = False
 
     def add(self, args: Command) -> bytes:
-        """Add a command, and return the reply."""
+        """Queue a command and return the reply."""
         name = args[0].upper()
         try:
             if isinstance(args, Oversized):
@@ -194,8 +199,11 @@ class Transaction:
 
 
 class Connection(asyncio.Protocol):
-    """`store` is the cluster, with the rights of this client, or None if it has to prove first who it is. `is_busy` is
-    true while a command waits for its reply."""
+    """A Redis client connection.
+
+    `store` gives access to the cluster with the client's permissions once it is authenticated. `is_busy` is true while
+    a command is awaiting its reply.
+    """
 
     def __init__(self, connections: Connections) -> None:
         self.connections = connections
@@ -213,34 +221,33 @@ class Connection(asyncio.Protocol):
         self.patterns: set[bytes] = set()
         self.may_subscribe_until = 0.0
         self.later: list[bytes] | None = None
-        """Messages that the client gets after the next reply. None: it gets them at once."""
+        """Messages held back until after the next reply, or None to send them immediately."""
         self.cancel_wait: Callable[[str], object] | None = None
-        """Ends the waiting of a blocking command. Its argument says why: `timeout`, `error`, or empty if the client is
-        gone."""
+        """Cancels the current blocking command. The reason is "timeout", "error", or empty on disconnect."""
         self.peer = self.host = ""
         self.local_address = ""
         self.opened_at = self.used_at = self.backend.now()
         self.last_command = b""
         self.statistics = connections.statistics_of("")
         self._running: Sequence[Command] = ()
-        self._singles = 0  # the commands, with the present one, that `join` leaves alone
+        self._singles = 0  # commands that must run individually, including the current one
         self.began_at = 0.0
-        """When the commands that run now began, by `Backend.now`. The time of waiting for a key does not count."""
+        """When the current commands started (`Backend.now`), excluding time spent blocked on a key."""
         self.is_busy = False
         self.until = 0.0
-        """When the client has to get the next reply, in the time of the loop."""
+        """The deadline for the next reply, in event loop time."""
         self.has_run = False
-        """True if a command of this connection may have changed something."""
-        self._may_write = False  # true if the commands that run now may change something
-        self._is_refused = False  # the client has got `LOADING`, and will retry everything
+        """Whether any command on this connection may have modified data."""
+        self._may_write = False  # applies to the current commands
+        self._is_refused = False  # after `LOADING`, the client retries everything
         self.running_bytes = self.watched_bytes = self.subscribed_bytes = 0
-        """The memory for the commands that run now, for `watched`, and for the subscriptions."""
+        """Memory used by the current commands, watched keys and subscriptions."""
         self._queued_bytes = self._counted_bytes = 0
         self._has_place = False
         self.is_closing = False
         """True if no further command will run."""
         self._is_ending = self._is_released = False
-        self._plain: dict[bytes, bool] = {}  # empty until the client may use the store
+        self._plain: dict[bytes, bool] = {}  # empty until authenticated
         self._requests = Requests()
         self._queue: deque[Command] = deque()
         self._out: list[bytes] = []
@@ -249,15 +256,15 @@ class Connection(asyncio.Protocol):
         self._reads = True
         self._feed_due = False
         self.has_sent_all = False
-        """True if the client has closed the connection, or only its own half. TCP does not say which."""
+        """Whether the client has closed or half-closed the connection. TCP does not distinguish the two."""
         self.has_given_up = False
-        """True if it has waited for a reply before that. It may send its commands again."""
+        """Whether the client appears to have closed after a timeout, in which case it may resend its commands."""
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        # The client may have sent its commands and a reset before the gateway has accepted its connection.
+        # The client may have sent its commands and reset the connection before it was accepted.
         peer = transport.get_extra_info("peername") or last_peer(transport.get_extra_info("socket"))
         self.peer, self.local_address = (
             f"{address[0]}:{address[1]}" if address else "" for address in (peer, transport.get_extra_info("sockname"))
@@ -273,7 +280,7 @@ class Connection(asyncio.Protocol):
         if self.is_closing:
             self._release()
             return
-        # A reply to a client that has closed resets the connection, maybe before all its commands are read.
+        # Replying to a closed client triggers a reset, possibly before all of its commands have been read.
         if isinstance(exc, OSError) and transport is not None:
             rest = unread_bytes(transport.get_extra_info("socket"))
             if self.cancel_wait is None:
@@ -287,7 +294,7 @@ class Connection(asyncio.Protocol):
             self._advance(began)
         else:
             self._time.charge_step(self._account, began)
-        # A client that has only sent its first commands is read further. It may close before its BLPOP has begun.
+        # Keep reading after a throttled client's first commands, in case it closes before its BLPOP starts.
         may_wait = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
         self._update_reading(is_held=bool(may_wait) and self._time.waits(self._account, self._update_reading))
 
@@ -302,7 +309,7 @@ class Connection(asyncio.Protocol):
             self.used_at = self.backend.now()
 
     def eof_received(self) -> bool:
-        """Return True to stay open for the commands that wait. Tools such as `nc` close their half after sending."""
+        """Keep the transport open for queued commands, since tools such as `nc` half-close after sending."""
         if not self.has_sent_all:
             self.has_sent_all = True
             self.has_given_up = self._reads and self.backend.now() - self.used_at > _GIVES_UP_S
@@ -321,11 +328,11 @@ class Connection(asyncio.Protocol):
             self._advance()
         self._update_reading()
 
-    # --- for handlers -------------------------------------------------------------------------------------------------
+    # --- handler interface --------------------------------------------------------------------------------------------
 
     @property
     def store(self) -> Store:
-        assert self._store is not None, "only commands that need no store run before that"
+        assert self._store is not None, "the client is not authenticated"
         return self._store
 
     @property
@@ -333,7 +340,7 @@ class Connection(asyncio.Protocol):
         return self._store is not None
 
     def admit(self, store: Store, user: str) -> None:
-        """Let the client use the store, with the rights of `user`."""
+        """Mark the client as authenticated as `user`, with access to `store`."""
         self._leave_pools()
         self._store = store
         if not self._is_released:
@@ -346,7 +353,7 @@ class Connection(asyncio.Protocol):
         self._plain = self.connections.plain
 
     def send_reply(self, reply: bytes) -> None:
-        """Send the reply that a handler did not return at once, and go on."""
+        """Send a handler's asynchronous reply and resume processing the queue."""
         self.is_busy = False
         self._count(reply)
         if self.is_closing:
@@ -357,13 +364,13 @@ class Connection(asyncio.Protocol):
         self._update_reading()
 
     def reply_at(self, reply: bytes, revision: int) -> None:
-        """Send the store's reply."""
+        """Forward a reply from the store, translating its errors."""
         if revision == NO_REVISION:
             reply = self.told(reply)
         self.send_reply(refusal(reply) if reply[:1].isalpha() else reply)
 
     def push(self, message: bytes) -> None:
-        """Send a message between the replies."""
+        """Send an out-of-band message."""
         if self.later is not None:
             self.later.append(message)
             self.running_bytes += len(message)
@@ -377,8 +384,10 @@ class Connection(asyncio.Protocol):
     def run(
         self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool, on_late: Late | None = None
     ) -> None:
-        """Run one command on the store. `then` gets its reply, and the revision at which it was given. It returns the
-        reply for the client, or None if it replies later."""
+        """Run one command on the store.
+
+        `callback` receives the reply and its revision. It returns the reply for the client, or None to reply later.
+        """
 
         def on_reply(reply: bytes, revision: int) -> None:
             final = then(reply, revision)
@@ -392,8 +401,10 @@ class Connection(asyncio.Protocol):
         self.backend.runner_of(self.store).run(script_run)
 
     def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
-        """Let up to `most` of the next commands run with the present one, and return what `prepare` makes of them.
-        They end before the first one for which it returns None. The reply must have the replies of all of them."""
+        """Batch up to `limit` queued commands with the current one, and return the result of `prepare` for each.
+
+        Stops at the first command for which `prepare` returns None. The next reply must cover the whole batch.
+        """
         queue, commands, prepared = self._queue, list(self._running), list[_T]()
         while queue and len(prepared) < most and self.running_bytes < _TOGETHER_BYTES_MAX and not self._singles:
             one = prepare(queue[0])
@@ -408,7 +419,7 @@ class Connection(asyncio.Protocol):
         return prepared
 
     def put_back(self) -> None:
-        """Undo `join`, because the commands cannot run together. They will run one by one."""
+        """Undo `extend_batch`, requeueing the commands to run individually."""
         self._running, joined = self._running[:1], self._running[1:]
         if joined and not (self.is_closing or self._is_ending):
             self._queue.extendleft(reversed(joined))
@@ -418,7 +429,7 @@ class Connection(asyncio.Protocol):
             self._singles = len(joined) + 1
 
     def work(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
-        """Let a coroutine find the reply. If it returns None, something else replies."""
+        """Run a coroutine and send its result as the reply. A result of None means that the reply is sent elsewhere."""
 
         async def run() -> None:
             try:
@@ -428,7 +439,7 @@ class Connection(asyncio.Protocol):
             except KvError as failure:
                 reply = self.told(error_reply(failure))
             except Exception:
-                _log.exception("a command failed because of a bug: %r", self.last_command)
+                _log.exception("unexpected error in command %r", self.last_command)
                 reply = INTERNAL_ERROR
             if reply is not None:
                 self.send_reply(reply)
@@ -436,36 +447,36 @@ class Connection(asyncio.Protocol):
         self.backend.begin(run())
 
     def run_with(self, rights: Collection[Right], run: Callable[[], bytes | None]) -> bytes | None:
-        """Call `run` if the client has all these rights. Returns the reply like a handler."""
+        """Call `run` if the client holds all `permissions`. Return the reply, or None if it will be sent later."""
         if all(is_granted(right, self.store) for right in rights):
             return run()
 
         async def checked() -> bytes | None:
             for right in rights:
                 await check(right, self.store, self.until)
-            await wait_for_time(self._time, self._account)  # the checks of many connections may end together
+            await wait_for_time(self._time, self._account)  # many connections may finish their checks together
             return b"" if self.is_closing else run()
 
         self.work(checked())
         return None
 
     def told(self, failure: bytes) -> bytes:
-        """Return an error of the store as this client has to get it.
+        """Adapt a store error so that the client's automatic retry cannot duplicate a write.
 
-        After `LOADING`, clients send their whole pipeline again. The gateway cannot know where a pipeline begins or
-        ends: the network may deliver it in any fragments, with any pauses. So `LOADING` speaks for the whole
-        connection:
+        After `LOADING`, clients resend their whole pipeline. The gateway cannot see pipeline boundaries, because the
+        network may fragment and delay data arbitrarily, so `LOADING` must hold for the entire connection:
 
-        - If the connection has ever changed something, the client gets another error.
-        - Otherwise nothing more runs on it, and it is closed. Commands that have begun get no time to reach the store.
+        - If the connection may have written before, the client receives `ERR not run` instead.
+        - Otherwise nothing else runs and the connection is closed. The deadline is zeroed so that commands in progress
+          cannot reach the store.
 
-        Clients do the same after `NOAUTH`, and the store may accept the access key again by then. So only a client that
-        has changed nothing, and whose own access key is missing or wrong, gets `NOAUTH`.
+        Clients also retry after `NOAUTH`, by which time the store may accept the access key again. `NOAUTH` is
+        therefore sent only if the client has written nothing and its own access key is missing or invalid.
         """
         if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.backend.own and self.backend.has_key)):
-            failure = loading("the store refuses the access key that this connection uses [unauthenticated]")
+            failure = loading("the store rejected this connection's access key [unauthenticated]")
         if self.has_sent_all and failure.startswith((LOADING, NOT_RUN)):
-            self.connections.warn(f"commands of the closed connection {self.peer} did not run: {failure[1:-2]!r}")
+            self.connections.warn(f"commands from closed connection {self.peer} did not run: {failure[1:-2]!r}")
         if not failure.startswith(LOADING):
             return _AFTER_LOADING if self._is_refused and failure.startswith(NOT_RUN) else failure
         if self.has_run:
@@ -474,25 +485,25 @@ class Connection(asyncio.Protocol):
         return failure
 
     def note(self, reply: bytes) -> None:
-        """Note the reply to the commands that run now."""
+        """Update `may_have_written` from the reply to the current commands."""
         self.has_run = self.has_run or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
 
     def check_memory(self, more_bytes: int) -> None:
-        """Raise `CommandError` if the client's share has no room for this much."""
+        """Raise `CommandError` if `extra_bytes` would exceed the client's memory share."""
         usage, limit, caller = self._pool
         if not usage.allows(limit, caller, more_bytes):
-            raise CommandError("OOM the clients with this access key have used their share of the gateway's memory")
+            raise CommandError("OOM this access key has exhausted its share of the gateway's memory")
 
     def renew(self) -> None:
-        """Give the store its whole time again for the command that runs now."""
+        """Restart the timeout for the current command."""
         self.until = asyncio.get_running_loop().time() + TIMEOUT_S
 
     def encode(self, reply: object) -> bytes:
-        """Return the bytes of a reply, in the client's version of the protocol."""
+        """Encode a reply in the client's protocol version."""
         return encode(reply, self.protocol)  # type: ignore[arg-type]
 
     def select(self, number: bytes) -> None:
-        """Use another database from now on. Raises `CommandError`."""
+        """Switch to another database. Raises `CommandError`."""
         self.database = database_number(number)
 
     @property
@@ -501,27 +512,27 @@ class Connection(asyncio.Protocol):
 
     @property
     def may_have_closed(self) -> bool:
-        """True if the client has closed, or if its close may be hidden behind commands that wait or run."""
+        """Whether the client has closed, or an EOF could still be unread behind pending commands."""
         has_commands = self.is_busy or bool(self._queue) or self._requests.has_more
         return self.has_sent_all or (self.cancel_wait is None and has_commands)
 
     @property
     def flags(self) -> str:
-        """The letters with which CLIENT LIST describes the state of a connection."""
+        """The connection flags shown by CLIENT LIST."""
         flags = "P" * self.is_subscribed + "x" * (self.transaction is not None) + "b" * (self.cancel_wait is not None)
         return flags or "N"
 
     def set_replies(self, wanted: bytes) -> None:
-        """Send all replies from now on (`ON`), none (`OFF`), or all but the next one (`SKIP`)."""
+        """Enable replies (`ON`), disable them (`OFF`), or suppress only the next one (`SKIP`)."""
         if wanted == b"ON":
             self._out = list(self._out)
         elif wanted == b"OFF":
             self._out = Unwanted(self._out, sys.maxsize)
         elif not isinstance(self._out, Unwanted) or self._out.left < 2:
-            self._out = Unwanted(self._out, 2)  # the reply to this command is the first one
+            self._out = Unwanted(self._out, 2)  # this command's reply and the next
 
     def reset(self) -> None:
-        """Forget everything that the client has set up, and who it is."""
+        """Reset the connection state, including authentication."""
         self.transaction = None
         self.watched.clear()
         self.connections.unsubscribe(self)
@@ -533,27 +544,27 @@ class Connection(asyncio.Protocol):
         self.connections.greet(self)
 
     def close(self) -> None:
-        """Close the connection when the client has read what was written."""
+        """Close the connection after flushing the output buffer."""
         self._stop()
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """Close the connection at once, even if the client reads nothing."""
+        """Close the connection immediately, discarding buffered output."""
         self._stop()
         if self._transport is not None:
             self._transport.abort()
 
     def end(self) -> None:
-        """Close the connection after this loop iteration, when its replies are sent. Run no more commands."""
+        """Stop running commands, and close once the replies from this event loop iteration are sent."""
         self._is_ending = True
         self._queue.clear()
         asyncio.get_running_loop().call_soon(self.close)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _stop(self) -> None:
-        """Drop the commands that wait, and end a blocking one."""
+        """Drop queued commands and cancel any blocking command."""
         self.is_closing = True
         self._queue.clear()
         if self.cancel_wait is not None:
@@ -562,7 +573,7 @@ class Connection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._release)
 
     def _release(self) -> None:
-        """Give back all that the connection holds. Its socket is closed, and no further command will run."""
+        """Release the connection's resources, once its socket is closed and no more commands will run."""
         self._is_released = True
         self.connections.lost(self)
         self._leave_pools()
@@ -572,7 +583,7 @@ class Connection(asyncio.Protocol):
         return (self.host,) if self._store is None else self._store.account
 
     def _advance(self, began: float = 0.0) -> None:
-        """Run the commands that wait, until one of them has to wait for its reply. Charge the time since `began`."""
+        """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
         queue, work, time, account = self._queue, 0, self._time, self._account
         began = began or time.now()
         while queue and not self.is_busy and not (self._is_paused and self._unread_bytes > UNREAD_BYTES_MAX):
@@ -600,7 +611,7 @@ class Connection(asyncio.Protocol):
         is_over = is_idle and (self._is_refused or bool(self._requests.error) or has_run_all)
         self._send_replies()
         time.charge_step(account, began)
-        # A client that has closed its half may be gone. So it must not wait for a key, and take a job with it.
+        # A half-closed client may be gone, so it must not stay blocked and pop a job that would then be lost.
         if is_over or (self.has_sent_all and self.cancel_wait is not None):
             self.close()
 
@@ -620,7 +631,7 @@ class Connection(asyncio.Protocol):
             self._out.clear()
 
     def _begin(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
-        """Note that commands of this size have left the queue, and run now."""
+        """Mark dequeued commands as running."""
         self.is_busy, self._may_write = True, writes
         self._running, self.began_at = commands, self.backend.now()
         self._queued_bytes -= size_bytes
@@ -628,12 +639,11 @@ class Connection(asyncio.Protocol):
         self.renew()
 
     def _count(self, replies: bytes) -> None:
-        """Count the commands that have run now."""
         self.statistics.count(self._running, replies, self.backend.now() - self.began_at)
         self._running = ()
 
     def _run_plain(self) -> None:
-        """Run all plain commands at the front of the queue."""
+        """Run the plain commands at the front of the queue as one block."""
         queue, plain = self._queue, self._plain
         commands: list[Command] = []
         size_bytes, writes = 0, False
@@ -652,7 +662,7 @@ class Connection(asyncio.Protocol):
     def submit(
         self, commands: list[Command], on_reply: OnReply, *, writes: bool, size_bytes: int, on_late: Late | None = None
     ) -> None:
-        """Run commands on the store. If they cannot run together, run them one by one."""
+        """Run commands on the store as one block, falling back to one at a time if the block is rejected."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
         def ran(reply: bytes, revision: int) -> None:
@@ -660,7 +670,7 @@ class Connection(asyncio.Protocol):
 
         def settled(reply: bytes, revision: int) -> None:
             if revision == NO_REVISION:
-                on_reply(self.told(reply) * len(commands), revision)  # the same error for each of them
+                on_reply(self.told(reply) * len(commands), revision)  # repeat the error for every command
             elif not reply[:1].isalpha():
                 on_reply(reply, revision)
             elif len(commands) > 1:
@@ -676,7 +686,7 @@ class Connection(asyncio.Protocol):
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
     async def _read_in_pages(self, args: Command, on_reply: OnReply) -> None:
-        """Run a read whose reply is too large for one request. It ends if the client gives up."""
+        """Paginate a read whose reply is too large for one request. Abort if the client times out."""
 
         def grown(size_bytes: int) -> None:
             self.check_memory(size_bytes)
@@ -694,11 +704,11 @@ class Connection(asyncio.Protocol):
             reply = self.told(error_reply(failure))
         self.running_bytes = before_bytes
         if not self._is_refused:
-            self.renew()  # for the commands that came together with this one
+            self.renew()  # for the remaining commands of the batch
         on_reply(reply, 0)
 
     def _run_one(self, args: Command) -> int:
-        """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
+        """Run a non-plain command. Return the size of its reply, or 0 if the reply is asynchronous."""
         name = args[0].upper()
         self.last_command = name[:_NAME_BYTES_MAX]
         self._singles = max(0, self._singles - 1)
@@ -731,7 +741,7 @@ class Connection(asyncio.Protocol):
         return self.run_with([right], lambda: handler(self, args))
 
     def _run_while_subscribed(self, args: Command) -> bytes:
-        """Return the reply to a client that has subscribed. With RESP2, it expects nothing but messages."""
+        """Answer PING and reject any other command, since a RESP2 subscriber expects only messages."""
         name = args[0].decode(errors="replace").lower()
         if name != "ping":
             return error(
@@ -741,7 +751,7 @@ class Connection(asyncio.Protocol):
         return error(wrong_count(name).text) if len(args) > 2 else self.encode([b"pong", b"".join(args[1:])])
 
     def _run_unusual(self, args: Command) -> bytes | None:
-        """Run a command whose name was not written in the usual way, or that does not exist."""
+        """Handle a command that missed the fast path because it is oversized, unknown or spelled in mixed case."""
         if isinstance(args, Oversized):
             return error(args.text)
         try:
@@ -762,13 +772,13 @@ class Connection(asyncio.Protocol):
 
     @property
     def _pool(self) -> tuple[Usage, int, Caller]:
-        """The pool in which the memory of this connection counts, its size, and whose share it is."""
+        """The memory pool that this connection uses, the pool's size, and the caller to charge."""
         if self._store is None:
             return self.connections.memory_of_strangers, STRANGERS_BYTES_MAX, self.host
         return self.connections.memory, MEMORY_BYTES_MAX, self._store.caller
 
     def _count_memory(self) -> None:
-        """Note how much memory the connection holds. Close it if that has grown beyond its share."""
+        """Update the connection's memory usage, and abort the connection if it has outgrown its share."""
         if self._is_released:
             return
         held = self._requests.held_bytes + self._queued_bytes + self.running_bytes + self.subscribed_bytes
@@ -783,11 +793,11 @@ class Connection(asyncio.Protocol):
             self._counted_bytes += more
         else:
             who = f"the access key {self.user!r}" if self.is_admitted else "its address"
-            self.connections.warn(f"closed the connection of {self.peer}: {who} has used its share of the memory")
+            self.connections.warn(f"closed the connection from {self.peer}: {who} has exhausted its memory share")
             self.abort()
 
     def _leave_pools(self) -> None:
-        """Give back the place and the memory that the connection has as who it is now."""
+        """Release the slot and memory charged to the connection's current identity."""
         usage, _, caller = self._pool
         usage.add(caller, -self._counted_bytes)
         self.connections.places.add(caller, -self._has_place)
@@ -798,8 +808,9 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if self.is_closing:
             return
-        # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
-        # A blocked client is read further, because only then does the gateway see that it has closed.
+        # Keep reading from a busy authenticated client, which may not read any reply until it has sent its whole
+        # pipeline. A blocked client is exempt from `QUEUE_MAX`, because reading is the only way to detect that it has
+        # closed.
         wanted = (len(self._queue) < QUEUE_MAX or self.cancel_wait is not None) and self._queued_bytes < QUEUE_BYTES_MAX
         wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
         wanted = wanted and not is_held
@@ -811,7 +822,7 @@ class Connection(asyncio.Protocol):
         if transport is None or self.has_sent_all:
             return
         if wanted and not self._reads:
-            self.used_at = self.backend.now()  # the client has waited for the gateway
+            self.used_at = self.backend.now()  # the pause does not count as client idle time
             transport.resume_reading()
         elif not wanted and self._reads:
             transport.pause_reading()
@@ -824,21 +835,22 @@ class Connections:
     def __init__(self, backend: Backend, *, needs_auth: bool) -> None:
         self.backend = backend
         self.by_id: dict[int, Connection] = {}
-        # If all gateways counted from 1, CLIENT KILL with the id of another gateway would end the wrong client.
+        # Start at a random ID, so that CLIENT KILL with an ID from another gateway does not hit the wrong client.
         self.next_id = itertools.count(backend.random_number()).__next__
         self.accepted = 0
         self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
-        """Connections that have logged in, their bytes, and the bytes of the others. Each connection counts itself."""
+        """Slots and memory of authenticated clients, and memory of all others. Each connection reports its own usage.
+        """
         self.plain = _plain_commands()
         self.statistics: dict[str, Statistics] = {}
-        """By the name of the access key. Clients that have not logged in have the empty name."""
+        """Keyed by access key name, which is empty for unauthenticated clients."""
         self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
         self._needs_auth = needs_auth
         self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
         self._quiet_until = 0.0
 
     def opened(self, connection: Connection) -> str:
-        """Take a new connection. Returns why there is no room for it, or an empty text."""
+        """Register a new connection. Return an error message if the gateway is full, or else an empty string."""
         self.accepted += 1
         self.by_id[connection.id] = connection
         if len(self.by_id) > shares_of(current_limit()).clients and not self._make_room():
@@ -852,19 +864,19 @@ class Connections:
         return self.statistics[user]
 
     def all_statistics(self) -> Statistics:
-        """Return the sum of the statistics of all clients."""
+        """Return the combined statistics of all clients."""
         total = Statistics(self._names)
         total.add(self.statistics.values())
         total.log_ins = self.accepted
         return total
 
     def has_place(self, connection: Connection, store: Store) -> bool:
-        """Return whether a client may log in with the access key of this store."""
+        """Return whether the access key of `store` has a slot for this connection."""
         is_counted = connection.is_admitted and connection.store.caller == store.caller
         return is_counted or self.places.allows(shares_of(current_limit()).clients, store.caller)
 
     def _make_room(self) -> bool:
-        """End the oldest connection that has not logged in. Returns False if all have."""
+        """Abort the oldest unauthenticated connection. Return False if there is none."""
         while self._strangers:
             oldest = self._strangers.pop(next(iter(self._strangers)))
             if not oldest.is_admitted:
@@ -873,14 +885,14 @@ class Connections:
         return False
 
     def greet(self, connection: Connection) -> None:
-        """Give a client without an access key the rights that it has."""
+        """Admit a local client if no password is required. Otherwise track it as unauthenticated."""
         if not self._needs_auth and is_loopback(connection.host):
             connection.admit(self.backend.own, "default")
         else:
             self._strangers[connection.id] = connection
 
     def warn(self, text: str) -> None:
-        """Log a warning about a connection, unless there has just been one. A client can cause any number of them."""
+        """Log a rate-limited warning, since clients can trigger any number of them."""
         if self.backend.now() >= self._quiet_until:
             self._quiet_until = self.backend.now() + LOG_EVERY_S
             _log.warning("%s", text)
@@ -891,20 +903,19 @@ class Connections:
         self.unsubscribe(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
-        """Forget all subscriptions of a client."""
+        """Remove all of a client's subscriptions."""
         for name in tuple(connection.channels):
             self.backend.channels.unsubscribe(connection, name, is_pattern=False)
         for name in tuple(connection.patterns):
             self.backend.channels.unsubscribe(connection, name, is_pattern=True)
 
     def stores(self) -> set[Store]:
-        """Return the stores that the connections use."""
+        """Return the stores in use by any connection."""
         return {connection.store for connection in self.by_id.values() if connection.is_admitted}
 
 
 def _plain_commands() -> dict[bytes, bool]:
-    """Return the commands that only need the store, by their names in capital and in small letters, and whether they
-    write."""
+    """Map the uppercase and lowercase name of each plain command to whether it writes."""
     plain = {}
     for name, command in COMMANDS.items():
         if name not in HANDLERS and not name.startswith(b"_"):
@@ -913,7 +924,7 @@ def _plain_commands() -> dict[bytes, bool]:
 
 
 class _OneByOne:
-    """Runs commands one after the other that could not run together."""
+    """Runs the commands of a rejected block one at a time."""
 
     def __init__(self, connection: Connection, commands: list[Command], on_reply: OnReply) -> None:
         self._connection = connection
@@ -935,7 +946,7 @@ class _OneByOne:
             self._on_reply(b"".join(self._replies), revision)
 
 
-_AFTER_LOADING = loading("not run, like the command before it")
+_AFTER_LOADING = loading("not run because the previous command did not run")
 _NAME_BYTES_MAX = 64
 _MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
 _IN_TRANSACTION = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})

@@ -1,7 +1,7 @@
-"""The rights that a client needs for the commands that the gateway handles itself.
+"""Permissions for the commands that the gateway handles itself.
 
-Each handler declares one for its command, or for each subcommand (`connection.py`). The gateway does not know the
-rights of an access key. It asks the cluster, with that key, before the handler runs.
+Each handler declares one for its command or for each subcommand (`connection.py`). The gateway does not know an access
+key's permissions, so it probes the cluster with that key before running the handler.
 """
 
 from __future__ import annotations
@@ -17,35 +17,34 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.storage.database import MESSAGES
 from kvstore.shares import ADMINS
 
-# To ask for each script would cost it a round trip. The cluster still checks each key that a script uses.
+# Caching saves a round trip per script. The cluster still authorises every key that a script uses.
 _CONFIRMED_S = 1.0
 
 
 class Right(Enum):
     NONE = auto()
-    """The client need not have logged in."""
+    """No authentication is required."""
     LOGIN = auto()
-    """Any access key. The command shows and changes only what belongs to this key, or is the same for all."""
+    """Any access key. The command involves only that key's own state, or behaves the same for everyone."""
     KEYS = auto()
-    """The handler sends the command to the cluster with the client's access key, and the cluster decides."""
+    """Checked by the cluster, to which the handler forwards the command with the client's access key."""
     REDIS = auto()
-    """Some right below `redis/`."""
+    """Any permission under `redis/`."""
     MESSAGES = auto()
-    """The right to read messages."""
+    """Permission to read pub/sub messages."""
     ADMIN = auto()
     """An admin key, or a client that needs no password."""
 
 
 def is_granted(right: Right, store: Store) -> bool:
-    """Return True if the clients of a store surely have a right. Otherwise `check` has to decide."""
+    """Return whether the permission is known to be granted. If not, `check_permission` must decide."""
     if right is Right.REDIS:
         return store.caller == ADMINS or asyncio.get_running_loop().time() < store.uses_redis_until
     return store.caller == ADMINS if right is Right.ADMIN else right is not Right.MESSAGES
 
 
 async def check(right: Right, store: Store, until: float) -> None:
-    """Return if the clients of a store have a right. Raises `CommandError` or `KvError` if they lack it, or if the
-    cluster has not replied at `until`, a time of the loop."""
+    """Raise `CommandError` or `KvError` unless the permission is confirmed before the deadline `until`."""
     now = asyncio.get_running_loop().time()
     if is_granted(right, store):
         return
@@ -57,7 +56,7 @@ async def check(right: Right, store: Store, until: float) -> None:
     elif right is Right.MESSAGES:
         try:
             await store.client.range(store.root + MESSAGES, keys_only=True, timeout=max(0.001, until - now))
-        except OutcomeUnknown as failure:  # a read changes nothing
+        except OutcomeUnknown as failure:  # reads have no side effects
             raise Unavailable(failure.message) from None
     else:
         raise CommandError("NOPERM only an admin key may run this command")

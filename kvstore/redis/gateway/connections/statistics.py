@@ -1,4 +1,4 @@
-"""Counts what the clients of one access key have done at this gateway. INFO shows it."""
+"""Usage statistics per access key, as reported by INFO."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from collections.abc import Container, Iterable, Sequence
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
 
-# A script can make up any number of error codes. Redis also stops at 128.
+# Scripts can invent any number of error codes. Redis has the same limit.
 _CODES_MAX = 128
 _code_of = re.compile(rb"-([A-Za-z0-9_]{1,32})[ \r]").match
-# After these errors, a command counts as rejected: it has not run.
+# Errors that mean that the command was rejected without running.
 _REJECTED = (b"-NOAUTH", b"-NOPERM", b"-OOM", b"-LOADING", b"-ERR not run", b"-ERR wrong number of arguments")
 
 
 class Calls:
-    """The calls of one command. `failed` ones are among those that have `run`, and `rejected` ones are not."""
+    """Counters for one command. `executed` includes `failed` calls but not `rejected` ones."""
 
-    __slots__ = ("failed", "rejected", "run", "time_s")
+    __slots__ = ("executed", "failed", "rejected", "time_s")
 
     def __init__(self) -> None:
         self.run = self.failed = self.rejected = 0
@@ -27,12 +27,12 @@ class Calls:
 
 
 class Statistics:
-    """`calls` is by the name of the command in capital letters, and `errors` by their code."""
+    """Counters for one access key. `calls` is keyed by uppercase command name, and `errors` by error code."""
 
-    __slots__ = ("_known", "calls", "errors", "log_ins", "received_bytes", "sent_bytes")
+    __slots__ = ("_command_names", "calls", "errors", "logins", "received_bytes", "sent_bytes")
 
     def __init__(self, known: Container[bytes]) -> None:
-        """`known` are the names of all commands. Other names are not kept, because a client can make up any number."""
+        """Track only `command_names`, because clients can send any number of unknown names."""
         self._known = known
         self.reset()
 
@@ -42,7 +42,7 @@ class Statistics:
         self.log_ins = self.received_bytes = self.sent_bytes = 0
 
     def count(self, commands: Sequence[Command], replies: bytes, time_s: float) -> None:
-        """Count commands that have run together. They share the time."""
+        """Record a batch of commands, dividing `time_s` evenly among them."""
         by_name = self.calls
         for args in commands:
             calls = by_name.get(args[0]) or self._calls_of(args[0])
@@ -54,13 +54,13 @@ class Statistics:
             self._count_error(commands[0][0], replies)
 
     def count_errors(self, commands: Sequence[Command], replies: bytes) -> None:
-        """Count the errors among the replies to commands that are counted already."""
+        """Record the errors in `replies` for commands that have already been counted."""
         if replies[:1] == b"-" or b"\r\n-" in replies:
             for args, reply in zip(commands, split(replies), strict=False):
                 self._count_error(args[0], reply)
 
     def add(self, others: Iterable[Statistics]) -> None:
-        """Add all that others have counted."""
+        """Add the counters of `others` to this instance."""
         for other in others:
             self.log_ins += other.log_ins
             self.received_bytes += other.received_bytes
@@ -90,7 +90,7 @@ class Statistics:
         self.errors[found[1] if found and is_kept else b"ERR"] += 1
         calls = self._calls_of(name)
         if reply.startswith(_REJECTED):
-            calls.run = max(0, calls.run - 1)  # CONFIG RESETSTAT may have come since it was queued
+            calls.run = max(0, calls.run - 1)  # CONFIG RESETSTAT may have run since it was queued
             calls.rejected += 1
         else:
             calls.failed += 1

@@ -1,1 +1,1 @@
-"""Parses RESP: the commands of a client (`requests.py`), and a sequence of replies (`replies.py`)."""
+"""RESP parsing for client commands (`requests.py`) and concatenated replies (`replies.py`)."""

@@ -1,4 +1,4 @@
-"""Splits a stream of bytes into single replies."""
+"""Splitting and suppression of encoded RESP replies."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 
 def split(replies: bytes) -> list[bytes]:
-    """Return the replies that were sent one after the other."""
+    """Split concatenated replies into a list."""
     found, at = [], 0
     while at < len(replies):
         end = _end(replies, at)
@@ -16,7 +16,7 @@ def split(replies: bytes) -> list[bytes]:
 
 
 def _end(replies: bytes, at: int) -> int:
-    """Return where the reply that begins at `at` ends."""
+    """Return the end offset of the reply that starts at `offset`."""
     left = 1
     while left:
         kind = replies[at : at + 1]
@@ -32,16 +32,16 @@ def _end(replies: bytes, at: int) -> int:
 
 
 class Unwanted(list[bytes]):
-    """Replies on their way to a client that does not want the next ones: it has sent CLIENT REPLY."""
+    """An output buffer that discards upcoming replies, for CLIENT REPLY OFF and SKIP."""
 
     def __init__(self, before: Iterable[bytes], left: int) -> None:
-        """`before` are replies that the client gets. `left` is the number of those after them that it does not get."""
+        """Keep the `pending` replies, and discard the next `skip_count` that are appended."""
         super().__init__(before)
         self.left = left
 
     def append(self, replies: bytes) -> None:
         if self.left:
-            found = split(replies) or [b""]  # this one was sent as a message
+            found = split(replies) or [b""]  # a reply sent as a push message is empty here, but still counts
             replies = b"".join(found[self.left :])
             self.left = max(0, self.left - len(found))
         if replies:

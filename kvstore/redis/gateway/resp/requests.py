@@ -1,8 +1,8 @@
-"""Cuts the bytes of a client into commands.
+"""An incremental parser for client commands.
 
-A program sends each command as an array of strings. A person at a terminal may write a line, such as `GET greeting`.
+A command is either an array of bulk strings or an inline command typed at a terminal, such as `GET greeting`.
 
-A command that is over a limit is read to its end, but not kept. So the client gets an error for it, and can go on.
+An oversized command is read to its end and discarded, so the client receives an error but can keep its connection.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from kvstore.redis.internal.uploads import TOO_LARGE, too_long
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.numbers import integer
 
-# No key can hold such an argument, but a script may take it apart.
+# Larger than any storable value, because a script may split up an argument.
 ARGUMENT_BYTES_MAX = 4 * REQUEST_BYTES_MAX
-# Larger lengths are mistakes of the client. The first one is Redis's limit.
+# Larger lengths are protocol errors. The bulk limit matches Redis.
 _BULK_BYTES_MAX, _MULTIBULK_MAX = 512 * 1024 * 1024, 100_000_000
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
-# One call of `feed` reads this many heads of arrays, which takes some tens of milliseconds. It is as many commands as
-# one read from a socket usually has at most. A line costs more than a head, and each byte of a line with quotes too.
+# One call to `feed` parses at most this many array headers, which takes tens of milliseconds and usually covers a whole
+# socket read. An inline command counts as several headers, and as more if it contains quotes.
 _HEADS_AT_ONCE_MAX, _HEADS_PER_LINE = 16_384, 2
-_SIZES = {b"%d" % size: size for size in range(1024)}  # of most arguments; this is faster than to calculate them
+_SIZES = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
 _ARRAY, _STRING = b"*$"
-# A page on the web can make a browser on this machine send a request here, with commands in it. Such a request begins
-# with one of these words.
+# A web page can make a local browser send an HTTP request with commands in its body. Such a request contains a line
+# that starts with one of these words.
 _OF_BROWSERS = frozenset({b"POST", b"HOST:"})
 
-# Python needs this much memory for an argument or a command, besides the bytes.
+# Python's memory overhead per argument or command.
 OVERHEAD_BYTES = 48
 
 Command = list[bytes]
 
 
 def size_of(args: Command) -> int:
-    """Return how much memory a command takes, in bytes."""
+    """Return the memory used by a command, in bytes."""
     return sum(map(len, args)) + OVERHEAD_BYTES * (len(args) + 1)
 
 
 class Oversized(list[bytes]):
-    """Stands for a command that was too large to keep. `text` is the error for it."""
+    """A placeholder for a command that was discarded as too large. `text` is the error message."""
 
     def __init__(self, text: str) -> None:
         super().__init__([b""])
@@ -46,21 +46,24 @@ class Oversized(list[bytes]):
 
 
 class NotRedis(Exception):
-    """These bytes are not a command. The text says why."""
+    """The input is not a valid Redis command."""
 
 
 class Requests:
-    """The bytes of one connection. `error` is set as soon as they are not commands any more. Then the client gets this
-    text, and the connection has to be closed. If `has_more` is true, `feed` has left bytes for its next call."""
+    """The command parser for one connection.
+
+    `error` is set on invalid input; the caller must then send it to the client and close the connection. `has_more` is
+    true if `feed` stopped early and must be called again.
+    """
 
     __slots__ = (
         "_args",
         "_args_bytes",
-        "_left",
+        "_remaining_args",
         "_missing_bytes",
         "_parts",
         "_parts_bytes",
-        "_skipped_bytes",
+        "_bytes_to_skip",
         "error",
         "has_more",
         "oversized",
@@ -69,28 +72,28 @@ class Requests:
     def __init__(self) -> None:
         self.error = ""
         self.has_more = False
-        self._args: Command = []  # of an array that is not complete
-        self._left = 0  # how many arguments it lacks
-        self._parts: list[bytes] = []  # of a line or an argument that is not complete
-        self._missing_bytes = 0  # that have to come first, at least
+        self._args: Command = []  # arguments of the incomplete command
+        self._left = 0
+        self._parts: list[bytes] = []  # fragments of an incomplete line or argument
+        self._missing_bytes = 0  # minimum input needed before parsing can resume
         self._args_bytes = self._parts_bytes = 0
         self.oversized = ""
-        """If the command that is not complete is too large, the error for it."""
-        self._skipped_bytes = 0  # that are still to come, of an argument that is not kept
+        """The error message for the incomplete command, if it is too large."""
+        self._skipped_bytes = 0  # remainder of a discarded argument
 
     @property
     def held_bytes(self) -> int:
-        """The memory that the command takes which is not complete yet."""
+        """The memory used by the incomplete command."""
         return self._args_bytes + self._parts_bytes + OVERHEAD_BYTES * (len(self._args) + len(self._parts))
 
     def refuse(self, why: str) -> None:
-        """Take no more bytes, and drop those of the command that is not complete."""
+        """Record a protocol error, discard buffered input and ignore any further data."""
         self.error = f"ERR Protocol error: {why}"
         self._args, self._parts, self.has_more = [], [], False
         self._args_bytes = self._parts_bytes = 0
 
     def feed(self, data: bytes) -> list[Command]:
-        """Return the commands that are complete now, but not more than can be read in a short time."""
+        """Consume `data` and return the completed commands. The work per call is bounded (see `has_more`)."""
         found: list[Command] = []
         if self.error:
             return found
@@ -127,7 +130,7 @@ class Requests:
         return Oversized(text)
 
     def _cut(self, data: bytes, found: list[Command]) -> None:
-        """Add the commands to `found`, and keep what is not complete. Raises `NotRedis`."""
+        """Append complete commands to `commands` and buffer the remainder. Raises `ProtocolError`."""
         args, left = self._args, self._left
         at, size_bytes, heads, self.has_more = 0, len(data), 0, False
         while at < size_bytes:
@@ -167,7 +170,7 @@ class Requests:
                 heads += _HEADS_PER_LINE + has_quotes * len(line) // 2
                 words = _words(line) if has_quotes else line.split()
                 if words and words[0].upper() in _OF_BROWSERS:
-                    raise NotRedis("this is a request of a browser")
+                    raise NotRedis("unexpected HTTP request, possibly from a browser")
                 if words:
                     found.append(words)
                 at = end + 1
@@ -176,7 +179,7 @@ class Requests:
             self._parts = [data[at:]]
 
     def _size(self, text: bytes) -> int:
-        """Return the length of an argument, and note if it is too large. Raises `NotRedis`."""
+        """Parse an argument's length, and flag the command if it is oversized. Raises `ProtocolError`."""
         size_bytes = _number(text, _BULK_BYTES_MAX, "bulk")
         if size_bytes > ARGUMENT_BYTES_MAX:
             self.oversized = self.oversized or too_long(size_bytes)
@@ -184,7 +187,7 @@ class Requests:
 
 
 def _number(text: bytes, most: int, kind: str) -> int:
-    """Return the length of a string or an array. Raises `NotRedis`."""
+    """Parse the length of a bulk string or array. Raises `ProtocolError`."""
     try:
         number = integer(text)
     except CommandError:
@@ -195,7 +198,7 @@ def _number(text: bytes, most: int, kind: str) -> int:
 
 
 def _words(line: bytes) -> Command:
-    """Return the words of a line. Quotes keep spaces together, and `\\` in them means what it means in Redis."""
+    """Split an inline command into arguments, following Redis's rules for quotes and escapes."""
     words: Command = []
     at = 0
     while at < len(line):
@@ -234,7 +237,7 @@ _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 def _escaped(line: bytes, at: int) -> tuple[bytes, int]:
-    """Return the byte after a `\\`, and the place after it."""
+    """Decode the escape sequence that follows a backslash. Return the byte and the next offset."""
     if line[at : at + 1] == b"x":
         try:
             return bytes([int(line[at + 1 : at + 3], 16)]), at + 3

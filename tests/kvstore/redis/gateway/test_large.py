@@ -89,7 +89,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         changes.clear()
         return response
 
-    monkeypatch.setattr(pages.Snapshot, "ask", disturbed)
+    monkeypatch.setattr(pages.Snapshot, "execute", disturbed)
     for read, change in (
         ("KEYS *", "RENAME 99 98x"),
         ("KEYS 1*", "DEL 199"),
