@@ -301,7 +301,7 @@ def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
 ) -> None:
     def fitting(*arguments: Any) -> Any:
         cluster.work(0.012)  # as with 50,000 channels
-        return matching.fitting(*arguments)
+        return matching.matching_names(*arguments)
 
     monkeypatch.setattr(pubsub, "fitting", fitting)
     gateway = cluster.gateway()

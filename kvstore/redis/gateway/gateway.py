@@ -35,16 +35,16 @@ from kvstore.redis.gateway.commands import (  # noqa: F401
     scripts,
     transactions,
 )
-from kvstore.redis.gateway.connections.backend import LOG_IN_S, Backend, Connect
+from kvstore.redis.gateway.connections.backend import LOGIN_TIMEOUT_S, Backend, Connect
 from kvstore.redis.gateway.connections.connection import Connection, Connections
 from kvstore.redis.gateway.probes import Probes
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.sockets import keep_alive
 
 # Interval between deletions of expired keys, which are invisible to clients in the meantime.
-_CLEAN_UP_S = 1.0
+_CLEANUP_INTERVAL_S = 1.0
 # Sweeps repeat while they delete many records, but only a few times so that expiry is not starved.
-_SWEEPS_MAX, _SWEPT_FEW = 8, 1000
+_SWEEPS_MAX, _SWEEP_REPEAT_THRESHOLD = 8, 1000
 # Interval between checks for revoked access keys. The cluster already denies their requests in the meantime.
 _CHECK_KEYS_S = 1.0
 # The gateway stays ready for this long after a cluster reply, so that an election does not take every gateway out of
@@ -75,10 +75,15 @@ def connect_to(cluster: Cluster) -> Connect:
 
 class Gateway:
     def __init__(
-        self, connect: Connect, own: Credentials | None, *, needs_auth: bool = False, sandboxes: Sandboxes | None = None
+        self,
+        connect: Connect,
+        credentials: Credentials | None,
+        *,
+        needs_auth: bool = False,
+        sandboxes: Sandboxes | None = None,
     ) -> None:
         """`credentials` is the gateway's own access key. With `needs_auth`, even local clients must authenticate."""
-        self.backend = Backend(connect, own, sandboxes or Sandboxes(), lambda: self.connections.stores())
+        self.backend = Backend(connect, credentials, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
         self._server: asyncio.Server | None = None
         self._probe_server: asyncio.Server | None = None
@@ -99,12 +104,12 @@ class Gateway:
         loop = asyncio.get_running_loop()
         accept = self._accept if encrypt is None else encrypt(self._accept)
         self._server = await loop.create_server(accept, host, port, backlog=1024)
-        for listening in self._server.sockets:
-            keep_alive(listening)
+        for sock in self._server.sockets:
+            keep_alive(sock)
         bound = self._server.sockets[0].getsockname()
         self.backend.address = f"{host}:{bound[1]}"
-        self.backend.begin(self._clean_up())
-        self.backend.begin(self._check_keys())
+        self.backend.spawn(self._clean_up())
+        self.backend.spawn(self._check_keys())
 
     async def serve_probes(self, address: str) -> int:
         """Serve health probes and `/metrics` on `address`, and return the port. Raises `OSError` or `ValueError`."""
@@ -117,7 +122,7 @@ class Gateway:
         for server in (self._server, self._probe_server):
             if server is not None:
                 server.close()
-        for transport in tuple(self._probes.open):
+        for transport in tuple(self._probes.transports):
             transport.abort()
         connections = tuple(self.connections.by_id.values())
         # Drain closed connections, because their clients would neither notice nor retry dropped commands.
@@ -128,7 +133,7 @@ class Gateway:
             if all(connection.is_closing for connection in connections):
                 break
             await asyncio.sleep(_POLL_S)
-        for connection in [one for one in connections if not one.is_closing]:
+        for connection in [connection for connection in connections if not connection.is_closing]:
             self.connections.warn(f"shutting down: dropping pending commands from {connection.peer}")
             connection.close()
         await self.backend.close()
@@ -140,12 +145,14 @@ class Gateway:
         """Close connections whose access key was revoked, since they could otherwise still run local commands."""
         while True:
             await asyncio.sleep(_CHECK_KEYS_S)
-            used = self.connections.stores() - {self.backend.own}
-            ended = {
-                store for store, has in zip(used, await asyncio.gather(*map(_has_ended, used)), strict=True) if has
+            stores = self.connections.stores() - {self.backend.own}
+            revoked = {
+                store
+                for store, is_revoked in zip(stores, await asyncio.gather(*map(_is_revoked, stores)), strict=True)
+                if is_revoked
             }
-            for connection in tuple(self.connections.by_id.values()) if ended else ():
-                if connection.is_admitted and connection.store in ended:
+            for connection in tuple(self.connections.by_id.values()) if revoked else ():
+                if connection.is_authenticated and connection.store in revoked:
                     connection.abort()
 
     async def _clean_up(self) -> None:
@@ -159,36 +166,36 @@ class Gateway:
             except (KvError, ValueError) as failure:
                 _log.warning("cannot use the cluster specified by KVSTORE_URL or --endpoints: %s", failure)
             # Jitter keeps gateways that started together from running in lockstep.
-            await asyncio.sleep(_CLEAN_UP_S * (0.5 + self.backend.chance.random()))
+            await asyncio.sleep(_CLEANUP_INTERVAL_S * (0.5 + self.backend.rng.random()))
 
     async def delete_expired(self) -> int:
         """Delete a batch of expired keys and orphaned members. Return 0 if there was nothing to do.
 
         Raises `KvError` or `ValueError` if a request to the store fails.
         """
-        if int((await self._ask(b"_NEXT_CHORE", writes=False))[1:]):
+        if int((await self._execute(b"_NEXT_CHORE", writes=False))[1:]):
             return 0
-        done = int((await self._ask(b"_EXPIRE", writes=True))[1:])
+        total = int((await self._execute(b"_EXPIRE", writes=True))[1:])
         for _ in range(_SWEEPS_MAX):
-            swept = int((await self._ask(b"_SWEEP", writes=True))[1:])
-            done += swept
-            if swept < _SWEPT_FEW:
+            swept = int((await self._execute(b"_SWEEP", writes=True))[1:])
+            total += swept
+            if swept < _SWEEP_REPEAT_THRESHOLD:
                 break
-        return done
+        return total
 
-    async def _ask(self, command: bytes, *, writes: bool) -> bytes:
+    async def _execute(self, command: bytes, *, writes: bool) -> bytes:
         until = asyncio.get_running_loop().time() + TIMEOUT_S
-        reply, revision = await self.backend.own.ask(Block(0, 3, ((command,),)), writes=writes, until=until)
+        reply, revision = await self.backend.own.execute(Block(0, 3, ((command,),)), writes=writes, until=until)
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())
         self._replied_at = self.backend.now()
         return reply
 
 
-async def _has_ended(store: Store) -> bool:
+async def _is_revoked(store: Store) -> bool:
     """Return whether the cluster rejects the store's access key. An unavailable cluster counts as False."""
     try:
-        await store.client.status(timeout=LOG_IN_S)
+        await store.client.status(timeout=LOGIN_TIMEOUT_S)
     except KvError as failure:
         return isinstance(failure, Refused)
     return False

@@ -23,7 +23,7 @@ _CONNECTIONS_MAX = 16
 # A probe sends about 150 bytes.
 _REQUEST_BYTES_MAX = 4096
 # Labels need sanitising, because a cluster without access keys accepts any name.
-_UNUSUAL = re.compile(r'[^ -~]|["\\]')
+_UNSAFE_LABEL_CHARS = re.compile(r'[^ -~]|["\\]')
 _HEADERS = b"Content-Type: text/plain; version=0.0.4\r\nConnection: close"
 _NOT_READY = b"not ready: the gateway cannot use its cluster; see its log for details"
 
@@ -32,7 +32,7 @@ class Probes:
     def __init__(self, is_ready: Callable[[], bool], time: TimeShares) -> None:
         self._time = time
         self._is_ready = is_ready
-        self.open: list[asyncio.Transport] = []
+        self.transports: list[asyncio.Transport] = []
         """Open connections, oldest first."""
 
     def accept(self) -> asyncio.Protocol:
@@ -41,14 +41,14 @@ class Probes:
     def respond(self, request: bytes) -> bytes:
         """Return the HTTP response to a raw request."""
         if request.startswith(b"GET /readyz ") and not self._is_ready():
-            status, text = b"503 Service Unavailable", _NOT_READY
+            status, body = b"503 Service Unavailable", _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):
-            status, text = b"200 OK", b"ok"
+            status, body = b"200 OK", b"ok"
         elif request.startswith(b"GET /metrics "):
-            status, text = b"200 OK", self._metrics()
+            status, body = b"200 OK", self._metrics()
         else:
-            status, text = b"404 Not Found", b"this address serves GET /livez, GET /readyz and GET /metrics"
-        return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(text) + 1, text)
+            status, body = b"404 Not Found", b"this address serves GET /livez, GET /readyz and GET /metrics"
+        return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(body) + 1, body)
 
     def _metrics(self) -> bytes:
         """Render the metrics in Prometheus format. Unauthenticated clients share one label."""
@@ -61,7 +61,9 @@ class Probes:
             for name, account in self._time.accounts.items():
                 by_key[name if isinstance(name, str) else "(not logged in)"] += getattr(account, field)
             lines.append(f"# TYPE {metric} counter")
-            lines += [f'{metric}{{key="{_UNUSUAL.sub("?", key)}"}} {seconds}' for key, seconds in by_key.items()]
+            lines += [
+                f'{metric}{{key="{_UNSAFE_LABEL_CHARS.sub("?", key)}"}} {seconds}' for key, seconds in by_key.items()
+            ]
         return "\n".join(lines).encode()
 
 
@@ -74,13 +76,13 @@ class _Probe(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        if len(self._probes.open) >= _CONNECTIONS_MAX:
-            self._probes.open.pop(0).abort()
-        self._probes.open.append(self._transport)
+        if len(self._probes.transports) >= _CONNECTIONS_MAX:
+            self._probes.transports.pop(0).abort()
+        self._probes.transports.append(self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._transport in self._probes.open:
-            self._probes.open.remove(self._transport)
+        if self._transport in self._probes.transports:
+            self._probes.transports.remove(self._transport)
 
     def data_received(self, data: bytes) -> None:
         self._request += data

@@ -66,7 +66,7 @@ class OwnGateway(Gateway):
         super().__init__(lambda _: client, None, sandboxes=Sandboxes(sandbox, 1))
         loop = cache(asyncio.get_running_loop)
         self.backend.time.now = lambda: loop().time()  # a simulation must not depend on the real clock
-        self.backend.chance.seed(chance.getrandbits(64))
+        self.backend.rng.seed(chance.getrandbits(64))
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:

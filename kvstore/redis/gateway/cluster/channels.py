@@ -21,9 +21,9 @@ import msgspec
 
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.redis.arguments.patterns import pattern
-from kvstore.redis.gateway.cluster.matching import CHANNEL_BYTES_MAX, check_patterns, weight_of
+from kvstore.redis.gateway.cluster.matching import CHANNEL_BYTES_MAX, check_patterns, pattern_weight
 from kvstore.redis.gateway.cluster.store import Store
-from kvstore.redis.gateway.cluster.timing import charged, wait_for_time
+from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.storage.database import MESSAGES
 from kvstore.shares import Caller, TimeShares, Usage
@@ -51,7 +51,7 @@ class Subscriber(Protocol):
 
     @property
     def store(self) -> Store: ...
-    def check_memory(self, more_bytes: int) -> None: ...
+    def check_memory(self, extra_bytes: int) -> None: ...
     def encode(self, reply: object) -> bytes: ...
     def push(self, message: bytes) -> None: ...
     def abort(self) -> None: ...
@@ -73,14 +73,14 @@ class Channels:
     def __init__(self, time: TimeShares) -> None:
         self._time = time
         self.feeds: dict[Store, _Feed] = {}
-        self._feed_of: dict[Subscriber, _Feed] = {}
+        self._feed_by_subscriber: dict[Subscriber, _Feed] = {}
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
         self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # compiled on first use
         self._weights = Usage()
-        self._payers: dict[bytes, Caller] = {}  # each pattern is charged to its first subscriber
-        self._matched_s = 0.0  # time spent matching since the last yield
-        self.subscribing: set[asyncio.Future[None]] = set()
+        self._pattern_owners: dict[bytes, Caller] = {}  # each pattern is charged to its first subscriber
+        self._match_time_s = 0.0  # time spent matching since the last yield
+        self.pending_subscribes: set[asyncio.Future[None]] = set()
         """One future per SUBSCRIBE that is waiting for the store. More may be pipelined behind it."""
 
     async def listen(self, feed: _Feed) -> None:
@@ -92,79 +92,79 @@ class Channels:
         if feed.task is None and feed.connections:
             feed.task = asyncio.get_running_loop().create_task(self._receive(feed, revision + 1))
 
-    def check_room(self, connection: Subscriber, names: set[bytes], *, is_pattern: bool) -> None:
+    def check_limits(self, connection: Subscriber, names: set[bytes], *, is_pattern: bool) -> None:
         """Raise `CommandError` if these additional subscriptions would exceed a limit."""
-        connection.check_memory(sum(_size_of(name, is_pattern) for name in names))
+        connection.check_memory(sum(_subscription_size(name, is_pattern) for name in names))
         if is_pattern:
             for name in names:
                 check_patterns([name])
-            weight = sum(weight_of(name) for name in names if name not in self.patterns)
+            weight = sum(pattern_weight(name) for name in names if name not in self.patterns)
             if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
                 raise CommandError("ERR too many patterns for this access key; use fewer or shorter patterns")
 
     def subscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> _Feed:
-        feed = self._feed_of.get(connection) or self.feeds.get(connection.store) or _Feed(connection.store)
-        self._feed_of[connection] = self.feeds[feed.store] = feed
+        feed = self._feed_by_subscriber.get(connection) or self.feeds.get(connection.store) or _Feed(connection.store)
+        self._feed_by_subscriber[connection] = self.feeds[feed.store] = feed
         feed.connections.add(connection)
-        own = connection.patterns if is_pattern else connection.channels
-        if name not in own:
-            own.add(name)
+        subscriptions = connection.patterns if is_pattern else connection.channels
+        if name not in subscriptions:
+            subscriptions.add(name)
             if is_pattern:
                 feed.patterns[name] += 1
-            connection.subscribed_bytes += _size_of(name, is_pattern)
+            connection.subscribed_bytes += _subscription_size(name, is_pattern)
         if is_pattern and name not in self.patterns:
-            self._compiled[name], self._payers[name] = None, connection.store.caller
-            self._weights.add(connection.store.caller, weight_of(name))
+            self._compiled[name], self._pattern_owners[name] = None, connection.store.caller
+            self._weights.add(connection.store.caller, pattern_weight(name))
         (self.patterns if is_pattern else self.channels).setdefault(name, {})[connection] = None
         return feed
 
     def unsubscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> None:
-        own = connection.patterns if is_pattern else connection.channels
-        if name not in own:
+        subscriptions = connection.patterns if is_pattern else connection.channels
+        if name not in subscriptions:
             return
-        own.remove(name)
-        connection.subscribed_bytes -= _size_of(name, is_pattern)
-        known = self.patterns if is_pattern else self.channels
-        subscribers = known.get(name, {})
+        subscriptions.remove(name)
+        connection.subscribed_bytes -= _subscription_size(name, is_pattern)
+        registry = self.patterns if is_pattern else self.channels
+        subscribers = registry.get(name, {})
         subscribers.pop(connection, None)
-        if not subscribers and known.pop(name, None) is not None and is_pattern:
+        if not subscribers and registry.pop(name, None) is not None and is_pattern:
             del self._compiled[name]
-            self._weights.add(self._payers.pop(name), -weight_of(name))
-        feed = self._feed_of[connection]
+            self._weights.add(self._pattern_owners.pop(name), -pattern_weight(name))
+        feed = self._feed_by_subscriber[connection]
         if is_pattern:
             feed.patterns[name] -= 1
             if not feed.patterns[name]:
                 del feed.patterns[name]
         if not connection.channels and not connection.patterns:
-            self._feed_of.pop(connection).connections.remove(connection)
+            self._feed_by_subscriber.pop(connection).connections.remove(connection)
         if not feed.connections:
             del self.feeds[feed.store]
             if feed.task is not None:
                 feed.task.cancel()
 
-    async def patterns_for(self, channel: bytes, among: Iterable[bytes], store: Store) -> list[bytes]:
+    async def matching_patterns(self, channel: bytes, candidates: Iterable[bytes], store: Store) -> list[bytes]:
         """Return the patterns in `candidates` that match `channel`, periodically yielding to the event loop.
 
         Matching is throttled by the CPU share of `store`.
         """
-        names = tuple(among)
+        names = tuple(candidates)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []
-        found = []
-        async with store.matching:
+        matches = []
+        async with store.matching_lock:
             for name in names:
-                began, compiled = self._time.now(), self._compiled.get(name)
+                started_at, compiled = self._time.now(), self._compiled.get(name)
                 regex = compiled or pattern(name)
                 if compiled is None and name in self._compiled:
                     self._compiled[name] = regex
                 if regex.fullmatch(channel):
-                    found.append(name)
-                self._matched_s += self._time.now() - began
-                if self._matched_s > _SLICE_S:
-                    self._matched_s = 0.0
+                    matches.append(name)
+                self._match_time_s += self._time.now() - started_at
+                if self._match_time_s > _SLICE_S:
+                    self._match_time_s = 0.0
                     await asyncio.sleep(0)
-                    await wait_for_time(self._time, store.account)
-        return found
+                    await wait_for_turn(self._time, store.account)
+        return matches
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
         client, record = feed.store.client, feed.store.root + MESSAGES
@@ -178,40 +178,40 @@ class Channels:
                     from_revision = event.revision + 1
                     assert event.record is not None, "the watch excludes deletions"
                     for channel, payload in _decode(event.record.value):
-                        await wait_for_time(self._time, feed.store.account)
-                        await charged(self._time, feed.store.account, self._deliver(feed, channel, payload))
+                        await wait_for_turn(self._time, feed.store.account)
+                        await run_metered(self._time, feed.store.account, self._deliver(feed, channel, payload))
             except (KvError, msgspec.DecodeError) as failure:  # clients can write arbitrary bytes to the record
-                is_forgotten = isinstance(failure, KvError) and failure.code == "revision_compacted"
-                if isinstance(failure, Refused) and not is_forgotten:
+                is_compacted = isinstance(failure, KvError) and failure.code == "revision_compacted"
+                if isinstance(failure, Refused) and not is_compacted:
                     _log.warning("disconnecting subscribers: %s", failure)
                     for connection in tuple(feed.connections):
                         connection.abort()
                 else:
                     _log.warning("pub/sub messages may have been lost: %s", failure)
-                from_revision, fingerprint = (0, None) if is_forgotten else (from_revision, watch.fingerprint)
+                from_revision, fingerprint = (0, None) if is_compacted else (from_revision, watch.fingerprint)
                 await asyncio.sleep(_RETRY_S)
             finally:
                 await watch.close()
 
     async def _deliver(self, feed: _Feed, channel: bytes, payload: bytes) -> None:
-        for connection in _of(feed, self.channels.get(channel, {})):
-            connection.push(message_for(connection, [b"message", channel, payload]))
-        for name in await self.patterns_for(channel, feed.patterns, feed.store):
-            for connection in _of(feed, self.patterns.get(name, {})):
+        for connection in _subscribers_in(feed, self.channels.get(channel, {})):
+            connection.push(encode_push(connection, [b"message", channel, payload]))
+        for name in await self.matching_patterns(channel, feed.patterns, feed.store):
+            for connection in _subscribers_in(feed, self.patterns.get(name, {})):
                 if not connection.is_closing:  # an earlier match may have overflowed its output buffer
-                    connection.push(message_for(connection, [b"pmessage", name, channel, payload]))
+                    connection.push(encode_push(connection, [b"pmessage", name, channel, payload]))
 
 
-def _of(feed: _Feed, subscribers: dict[Subscriber, None]) -> set[Subscriber]:
+def _subscribers_in(feed: _Feed, subscribers: dict[Subscriber, None]) -> set[Subscriber]:
     """Return the subscribers that belong to `feed`, in time proportional to the smaller set."""
     return subscribers.keys() & feed.connections
 
 
-def message_for(connection: Subscriber, parts: list[object]) -> bytes:
+def encode_push(connection: Subscriber, parts: list[object]) -> bytes:
     """Encode an out-of-band message in the connection's protocol version."""
     encoded = connection.encode(parts)
     return b">" + encoded[1:] if connection.protocol == 3 else encoded
 
 
-def _size_of(name: bytes, is_pattern: bool) -> int:
+def _subscription_size(name: bytes, is_pattern: bool) -> int:
     return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_BYTES if is_pattern else 1)

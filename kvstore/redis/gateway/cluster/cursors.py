@@ -15,7 +15,7 @@ from kvstore.shares import Caller, Usage
 
 # Abandoned scans leave cursors behind. This holds about 100,000 typical names; beyond that, the access key that uses
 # the most memory loses its oldest cursor.
-_KEPT_BYTES_MAX = 24 * 1024 * 1024
+_TABLE_BYTES_MAX = 24 * 1024 * 1024
 _OVERHEAD_BYTES = 200
 _DIGITS_MAX = 20  # enough for 64 bits; int() raises on thousands of digits
 UNKNOWN_CURSOR = (
@@ -27,9 +27,9 @@ COMMANDS = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
 
 
 class Cursors:
-    def __init__(self, number: Callable[[], int]) -> None:
+    def __init__(self, random_number: Callable[[], int]) -> None:
         """`random_number` must return a positive integer that a double can represent exactly."""
-        self._number = number
+        self._random_number = random_number
         self._names: dict[Caller, OrderedDict[int, bytes]] = {}
         self._usage = Usage()
 
@@ -45,18 +45,18 @@ class Cursors:
         """Translate a store cursor to a client cursor."""
         if cursor == b"0":
             return cursor
-        number = self._number()
+        number = self._random_number()
         self._names.setdefault(caller, OrderedDict())[number] = cursor
         self._usage.add(caller, len(cursor) + _OVERHEAD_BYTES)
-        while self._usage.total > _KEPT_BYTES_MAX:
+        while self._usage.total > _TABLE_BYTES_MAX:
             largest = self._usage.largest()
             self._usage.add(largest, -len(self._names[largest].popitem(last=False)[1]) - _OVERHEAD_BYTES)
         return b"%d" % number
 
-    def in_reply(self, caller: Caller, reply: bytes) -> bytes:
+    def translate_reply(self, caller: Caller, reply: bytes) -> bytes:
         """Replace the store cursor in `reply` with a client cursor. Errors pass through unchanged."""
         if not reply.startswith(b"*2\r\n$"):
             return reply
-        head, _, rest = reply[5:].partition(b"\r\n")
-        cursor = self.to_number(caller, rest[: int(head)])
-        return b"*2\r\n$%d\r\n%b%b" % (len(cursor), cursor, rest[int(head) :])
+        length, _, rest = reply[5:].partition(b"\r\n")
+        cursor = self.to_number(caller, rest[: int(length)])
+        return b"*2\r\n$%d\r\n%b%b" % (len(cursor), cursor, rest[int(length) :])

@@ -19,9 +19,9 @@ CHANNEL_BYTES_MAX = 4096
 _COMPARISONS_MAX = 8_000_000
 
 
-def weight_of(text: bytes) -> int:
+def pattern_weight(glob: bytes) -> int:
     """Return the maximum number of comparisons that a pattern makes per byte of a name."""
-    return 1 + len(text.partition(b"*")[2])
+    return 1 + len(glob.partition(b"*")[2])
 
 
 def check_patterns(patterns: Sequence[bytes]) -> None:
@@ -30,9 +30,9 @@ def check_patterns(patterns: Sequence[bytes]) -> None:
         raise CommandError(f"ERR pattern exceeds the limit of {PATTERN_BYTES_MAX} bytes")
 
 
-def fitting(patterns: Sequence[bytes], names: Collection[bytes]) -> set[bytes]:
+def matching_names(patterns: Sequence[bytes], names: Collection[bytes]) -> set[bytes]:
     """Return the names that match any of the patterns. Raises `CommandError` if matching could take too long."""
     check_patterns(patterns)
-    if sum(weight_of(text) - 1 for text in patterns) * sum(map(len, names)) > _COMPARISONS_MAX:
+    if sum(pattern_weight(glob) - 1 for glob in patterns) * sum(map(len, names)) > _COMPARISONS_MAX:
         raise CommandError("ERR too many names to match against this pattern; shorten the part after its first `*`")
-    return {name for text in patterns for name in filter(pattern(text).fullmatch, names)}
+    return {name for glob in patterns for name in filter(pattern(glob).fullmatch, names)}

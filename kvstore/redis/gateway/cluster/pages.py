@@ -13,7 +13,7 @@ from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import AT, Block, RunCommands
 from kvstore.redis.arguments.patterns import literal_start
 from kvstore.redis.arguments.scans import COUNT_MAX, NAME
-from kvstore.redis.gateway.cluster.store import TIMEOUT_S, Store, refusal
+from kvstore.redis.gateway.cluster.store import TIMEOUT_S, Store, rejection_reply
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol import block_replies
@@ -30,7 +30,7 @@ Page = tuple[int, bytes]
 """An element count and the encoded elements."""
 
 
-def has_pages(args: Command) -> bool:
+def can_paginate(args: Command) -> bool:
     """Return whether `PagedReader` supports this command."""
     name = args[0].upper()
     return name in _SCANS or (name in _RANGES and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"})
@@ -43,7 +43,7 @@ class Snapshot:
         self._store = store
         self.revision = self._at_ms = 0
 
-    async def begin(self) -> None:
+    async def open(self) -> None:
         """Pin the revision and time. The time comes from the log, so all nodes agree on which keys have expired.
 
         Raises `CommandError`, `Refused`, or `Unavailable` if the store does not reply.
@@ -55,94 +55,94 @@ class Snapshot:
             timeout_s = max(0.001, until - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
-            except OutcomeUnknown as unknown:  # TIME has no side effects
-                raise Unavailable(unknown.message) from unknown
+            except OutcomeUnknown as failure:  # TIME has no side effects
+                raise Unavailable(failure.message) from failure
             reply, self.revision = result.answers[0], result.revision
-        seconds, microseconds = map(int, _unless_error(reply).split()[2::2])
+        seconds, microseconds = map(int, _check_reply(reply).split()[2::2])
         self._at_ms = 1000 * seconds + microseconds // 1000
 
-    async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
+    async def execute(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
         """Run read-only commands on the snapshot and return the block's reply."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
         reply, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
         while reply == block_replies.CHANGED:
-            reply, _ = await self._store.ask(block, writes=False, until=until)
+            reply, _ = await self._store.execute(block, writes=False, until=until)
         return reply
 
 
-class Pages:
+class PagedReader:
     """Assembles the reply to a single command from pages."""
 
     def __init__(self, store: Store, database: int, protocol: int) -> None:
         self._snapshot = Snapshot(store)
         self._database = database
         self._protocol = protocol
-        self._count = COUNT_MAX
+        self._page_size = COUNT_MAX
 
-    async def read(self, args: Command, grown: Callable[[int], object]) -> bytes:
+    async def read(self, args: Command, on_page: Callable[[int], object]) -> bytes:
         """Return the reply to a command whose arguments have been validated. Raises `CommandError` or `KvError`.
 
         `on_page` is called with the size of each page in bytes, and may raise to abort the read.
         """
         name = args[0].upper()
-        await self._snapshot.begin()
+        await self._snapshot.open()
         parts, count, size_bytes = [], 0, 0
-        async for elements, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
+        async for page_count, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
             parts.append(part)
-            count += elements
+            count += page_count
             size_bytes += len(part)
             if size_bytes > REPLY_BYTES_MAX:
                 raise CommandError(
                     f"ERR reply exceeds the limit of {REPLY_BYTES_MAX >> 20} MiB; request less data at a time"
                 )
-            grown(len(part))
+            on_page(len(part))
         kind = _RESP3_KINDS.get(name, b"*") if self._protocol == 3 else b"*"
         return b"".join([b"%b%d\r\n" % (kind, count // 2 if kind == b"%" else count), *parts])
 
     async def _scan(self, name: bytes, argument: bytes) -> AsyncIterator[Page]:
         """Yield a command's pages by scanning. `argument` is the key, or the pattern in the case of KEYS."""
         is_keys = name == b"KEYS"
-        cursor = first = NAME + (literal_start(argument) if is_keys else b"")
-        while cursor.startswith(first):
-            where = (cursor, b"MATCH", argument) if is_keys else (argument, cursor)
-            reply = await self._ask(_SCANS[name], *where, b"COUNT", b"%d" % self._count)
+        cursor = prefix = NAME + (literal_start(argument) if is_keys else b"")
+        while cursor.startswith(prefix):
+            scan_args = (cursor, b"MATCH", argument) if is_keys else (argument, cursor)
+            reply = await self._read_page(_SCANS[name], *scan_args, b"COUNT", b"%d" % self._page_size)
             if reply is None:
                 continue
             _, size, rest = reply.split(b"\r\n", 2)
-            cursor, (count, part) = rest[: int(size[1:])], _page(rest[int(size[1:]) + 2 :])
+            cursor, (count, part) = rest[: int(size[1:])], _parse_page(rest[int(size[1:]) + 2 :])
             if name in (b"HKEYS", b"HVALS"):
                 count, part = count // 2, b"".join(split(part)[name == b"HVALS" :: 2])
             yield count, part
 
     async def _range(self, name: bytes, args: Command) -> AsyncIterator[Page]:
-        size = int((await self._ask(_RANGES[name], args[1]) or b"")[1:])
+        size = int((await self._read_page(_RANGES[name], args[1]) or b"")[1:])
         first, last = (index + size if index < 0 else index for index in map(int, args[2:4]))
         first, last = max(0, first), min(size - 1, last)
         while first <= last:
-            end = min(last, first + self._count - 1)
-            reply = await self._ask(name, args[1], b"%d" % first, b"%d" % end, *args[4:])
+            end = min(last, first + self._page_size - 1)
+            reply = await self._read_page(name, args[1], b"%d" % first, b"%d" % end, *args[4:])
             if reply is not None:
-                yield _page(reply)
+                yield _parse_page(reply)
                 first = end + 1
 
-    async def _ask(self, *args: bytes) -> bytes | None:
+    async def _read_page(self, *args: bytes) -> bytes | None:
         """Return the reply to a command. If it is too large, halve the page size and return None."""
-        reply = await self._snapshot.ask(self._database, self._protocol, [args])
-        if reply == block_replies.TOO_LARGE and self._count > 1:
-            self._count //= 2
+        reply = await self._snapshot.execute(self._database, self._protocol, [args])
+        if reply == block_replies.TOO_LARGE and self._page_size > 1:
+            self._page_size //= 2
             return None
-        self._count = min(COUNT_MAX, self._count + 1 + self._count // 16)
-        return _unless_error(reply)
+        self._page_size = min(COUNT_MAX, self._page_size + 1 + self._page_size // 16)
+        return _check_reply(reply)
 
 
-def _page(array: bytes) -> Page:
-    head, _, elements = array.partition(b"\r\n")
-    return int(head[1:]), elements
+def _parse_page(array: bytes) -> Page:
+    header, _, elements = array.partition(b"\r\n")
+    return int(header[1:]), elements
 
 
-def _unless_error(block_reply: bytes) -> bytes:
+def _check_reply(block_reply: bytes) -> bytes:
     """Return the reply unchanged, or raise `CommandError` if it is an error."""
-    reply = refusal(block_reply) if block_reply[:1].isalpha() else block_reply
+    reply = rejection_reply(block_reply) if block_reply[:1].isalpha() else block_reply
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))
     return reply

@@ -45,13 +45,13 @@ from kvstore.shares import ADMINS, Caller
 # Redis clients time out after 5 s, and some then retry writes.
 TIMEOUT_S = 4.5
 # A block with less time remaining is not sent, because its outcome might stay unknown.
-LEFT_MIN_S = 0.5
+REMAINING_MIN_S = 0.5
 # A request times out at the earliest deadline of its blocks, so blocks with less time than this are batched separately.
-_HURRIED_S = 1.5
+_URGENT_S = 1.5
 # A slower request indicates a problem in the store, since no request may do this much work (`kvstore/work.py`).
 _SLOW_S = 2.0
 # Requests in flight per lane. The next batch accumulates while they are pending.
-UNDER_WAY_MAX = 2
+IN_FLIGHT_MAX = 2
 # These limits keep a request to roughly 10 ms on the nodes.
 _BLOCKS_MAX = 1024
 _REQUEST_BYTES_MAX = 512 * 1024
@@ -62,14 +62,14 @@ _KEY_LANES_MAX = 64
 # Lifetime of a key's lane. Recreating it takes another deferral, which costs the writers one round trip.
 _KEY_LANE_S = 1.0
 # Only the first keys of a block select its lane. If a later key has an intent, the leader defers the block.
-_LOOKED_AT_MAX = 8
+_ROUTING_KEYS_MAX = 8
 
 OnReply = Callable[[bytes, int], object]
 """Called with the replies and a revision that precedes any later change.
 
 If the store did not reply, the arguments are a single error and `NO_REVISION`.
 """
-Late = Callable[[bytes | None], object]
+OnLateReply = Callable[[bytes | None], object]
 """May be called after `ERR outcome unknown` if the store recovers soon. The argument is the block's replies, or None if
 it did not run."""
 NO_REVISION = -1
@@ -77,13 +77,13 @@ NO_REVISION = -1
 LOCAL = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
-_USED_UP = (
+_TIMED_OUT = (
     f"its {TIMEOUT_S} s timeout was used up in the gateway by its own earlier steps or by preceding commands; if this "
     "happens often, send smaller batches"
 )
 INTERNAL_ERROR = error("ERR internal error; see the gateway log for details")
-_OVER_ONE_REQUEST = ("request_too_large", "too_many_operations")
-_NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
+_OVERSIZED_CODES = ("request_too_large", "too_many_operations")
+_UNAUTHENTICATED_CODES = ("unauthenticated", "certificate_missing")
 
 
 class GatewayBusy(Unavailable):
@@ -100,7 +100,7 @@ class Counts(Struct, frozen=True):
     at: float
 
 
-class Waiting:
+class PendingBlock:
     """A block that is awaiting its reply.
 
     `needs_log` is true if it must go through the log, as all writes do. If `may_wait` is false, it receives
@@ -115,7 +115,7 @@ class Waiting:
         self.writes = self.needs_log = self.may_wait = writes
         self.size_bytes = size_bytes
         self.until = until
-        self.on_late: Late | None = None
+        self.on_late: OnLateReply | None = None
 
 
 class Store:
@@ -125,22 +125,20 @@ class Store:
     for an admin key.
     """
 
-    def __init__(
-        self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS, account: str = LOCAL
-    ) -> None:
+    def __init__(self, client: Client, root: bytes, rng: Random, caller: Caller = ADMINS, account: str = LOCAL) -> None:
         self.caller, self.account = caller, account
-        self.matching = asyncio.Lock()
+        self.matching_lock = asyncio.Lock()
         """Held during pattern matching, which limits an access key to one time slice per event loop iteration."""
         self.client = client
         self.root = root
-        self.chance = chance
+        self.rng = rng
         self.counts: Counts | None = None
         """The most recent counts fetched for INFO."""
         self.settings: dict[str, str] = {}
         """Values stored by CONFIG SET for settings that have no effect."""
-        self.uses_redis_until = 0.0
+        self.authorized_until = 0.0
         """The event loop time until which a successful `Permission.REDIS` check is cached."""
-        self._trouble, self._trouble_at = "", 0.0
+        self._problem, self._problem_at = "", 0.0
         self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)
         self._key_lanes: dict[bytes, _Lane] = {}  # by record key
@@ -153,98 +151,98 @@ class Store:
         writes: bool,
         size_bytes: int,
         until: float,
-        on_late: Late | None = None,
+        on_late: OnLateReply | None = None,
     ) -> None:
         """Submit a block. `until` is the deadline for the reply, in event loop time.
 
         `on_reply` may also receive `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`, in which case nothing was
         written.
         """
-        waiting = Waiting(block, on_reply, writes=writes, size_bytes=size_bytes, until=until)
-        waiting.on_late = on_late
-        self._add(waiting)
+        pending = PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, until=until)
+        pending.on_late = on_late
+        self._add(pending)
 
-    async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
+    async def execute(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
         """Run a block and return its reply and revision. If this is cancelled, the block may still take effect."""
-        waiting, replied = _awaited(block, writes, until)
-        self._add(waiting)
-        return await replied
+        pending, future = _pending_with_future(block, writes, until)
+        self._add(pending)
+        return await future
 
-    async def read_in(self, intent: WriteIntent, block: Block, until: float) -> bytes:
+    async def read_with_intent(self, intent: WriteIntent, block: Block, until: float) -> bytes:
         """Return the reply to a read-only block. While `intent` is held, the read is faster but may be stale."""
-        waiting, replied = _awaited(block, False, until)
-        (_Lane(self, writes=False, intent=intent) if intent.keys else self._reads).add(waiting)
-        return (await replied)[0]
+        pending, future = _pending_with_future(block, False, until)
+        (_Lane(self, writes=False, intent=intent) if intent.keys else self._reads).add(pending)
+        return (await future)[0]
 
     async def commit(self, block: Block, intent: WriteIntent, until: float) -> tuple[bytes, int]:
         """Commit the writes of scripts, release their intent, and return the reply and revision.
 
         If no intent is held, the reply may be `block_replies.DEFERRED`.
         """
-        waiting, replied = _awaited(block, True, until)
-        waiting.may_wait = False
-        (_Lane(self, writes=True, intent=intent) if intent.keys else self._writes).add(waiting)
-        return await replied
+        pending, future = _pending_with_future(block, True, until)
+        pending.may_wait = False
+        (_Lane(self, writes=True, intent=intent) if intent.keys else self._writes).add(pending)
+        return await future
 
-    def settle(self, waiting: Waiting, reply: bytes, revision: int) -> None:
+    def handle_reply(self, pending: PendingBlock, reply: bytes, revision: int) -> None:
         """Deliver a block's reply, or resubmit the block if the reply calls for it."""
         if not reply[:1].isalpha():
-            waiting.on_reply(reply, revision)
+            pending.on_reply(reply, revision)
         elif reply == block_replies.AGAIN:
-            self._add(waiting)
+            self._add(pending)
         elif reply == block_replies.NEEDS_LOG:
-            waiting.needs_log = True
-            self._add(waiting)
-        elif waiting.may_wait and reply.startswith(block_replies.DEFERRED):
-            self._lane_of(reply.removeprefix(block_replies.DEFERRED)).add(waiting)
+            pending.needs_log = True
+            self._add(pending)
+        elif pending.may_wait and reply.startswith(block_replies.DEFERRED):
+            self._lane_for_key(reply.removeprefix(block_replies.DEFERRED)).add(pending)
         else:
-            waiting.on_reply(reply, revision)
+            pending.on_reply(reply, revision)
 
-    def fail(self, waiting: Waiting, failure: KvError, *, is_alone: bool) -> None:
+    def handle_failure(self, pending: PendingBlock, failure: KvError, *, is_alone: bool) -> None:
         """Retry or fail a block whose request failed. `is_alone` means that it was the only block in the request."""
-        if isinstance(failure, OutcomeUnknown) and not waiting.writes:
-            waiting.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
-        elif not (is_alone or waiting.needs_log) and reports_corruption(failure.code, failure.message):
-            _Lane(self, writes=False).add(waiting)  # the damaged record may belong to another block
-        elif not isinstance(failure, Refused) or failure.code in _NO_ACCESS_KEY:
-            waiting.on_reply(error_reply(failure), NO_REVISION)
-        elif is_alone and failure.code in _OVER_ONE_REQUEST:
-            if waiting.writes or waiting.block.watched:
-                _Upload(self, waiting).go_on()
+        if isinstance(failure, OutcomeUnknown) and not pending.writes:
+            pending.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
+        elif not (is_alone or pending.needs_log) and reports_corruption(failure.code, failure.message):
+            _Lane(self, writes=False).add(pending)  # the damaged record may belong to another block
+        elif not isinstance(failure, Refused) or failure.code in _UNAUTHENTICATED_CODES:
+            pending.on_reply(error_reply(failure), NO_REVISION)
+        elif is_alone and failure.code in _OVERSIZED_CODES:
+            if pending.writes or pending.block.watched:
+                _Upload(self, pending).send_next()
             else:
-                waiting.on_reply(block_replies.TOO_LARGE, 0)
-        elif is_alone and failure.code == "range_too_large" and not waiting.needs_log:
-            waiting.on_reply(
+                pending.on_reply(block_replies.TOO_LARGE, 0)
+        elif is_alone and failure.code == "range_too_large" and not pending.needs_log:
+            pending.on_reply(
                 block_replies.TOO_LARGE, 0
             )  # concurrent writes forced the read to scan too many old versions
         elif is_alone:
-            waiting.on_reply(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
+            pending.on_reply(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # nothing ran, and another block may be at fault, so retry this one alone
-            _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
+            _Lane(self, writes=pending.needs_log, defers=pending.needs_log).add(pending)
 
-    def note_trouble(self, trouble: str) -> None:
+    def record_problem(self, problem: str) -> None:
         """Record a store problem observed by a request that has just finished."""
-        self._trouble, self._trouble_at = trouble, asyncio.get_running_loop().time()
+        self._problem, self._problem_at = problem, asyncio.get_running_loop().time()
 
-    def with_cause(self, failure: bytes) -> bytes:
+    def with_root_cause(self, failure: bytes) -> bytes:
         """Turn `ERR not run` into `LOADING` if the store had a problem recently.
 
         A script that timed out behind other scripts was then really waiting for the store.
         """
-        is_recent = self._trouble and asyncio.get_running_loop().time() - self._trouble_at < TIMEOUT_S
+        is_recent = self._problem and asyncio.get_running_loop().time() - self._problem_at < TIMEOUT_S
         if is_recent and failure.startswith(NOT_RUN):
-            return loading(f"the command has not run: {self._trouble}")
+            return loading(f"the command has not run: {self._problem}")
         return failure
 
-    def _add(self, waiting: Waiting) -> None:
-        if self._key_lanes and waiting.may_wait:
-            for key in islice(written_records(self.root, waiting.block), _LOOKED_AT_MAX):
+    def _add(self, pending: PendingBlock) -> None:
+        if self._key_lanes and pending.may_wait:
+            for key in islice(written_records(self.root, pending.block), _ROUTING_KEYS_MAX):
                 if key in self._key_lanes:
-                    self._key_lanes[key].add(waiting)
+                    self._key_lanes[key].add(pending)
                     return
-        (self._writes if waiting.needs_log else self._reads).add(waiting)
+        (self._writes if pending.needs_log else self._reads).add(pending)
 
-    def _lane_of(self, key: bytes) -> _Lane:
+    def _lane_for_key(self, key: bytes) -> _Lane:
         """Return the lane for writes to a record that is under a write intent."""
         lanes = self._key_lanes
         if key not in lanes:
@@ -255,49 +253,51 @@ class Store:
         return lanes[key]
 
 
-def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio.Future[tuple[bytes, int]]]:
+def _pending_with_future(
+    block: Block, writes: bool, until: float
+) -> tuple[PendingBlock, asyncio.Future[tuple[bytes, int]]]:
     """Return a pending block and a future for its reply."""
-    replied: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
+    future: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
-    def note(reply: bytes, revision: int) -> None:
-        if not replied.done():
-            replied.set_result((reply, revision))
+    def on_reply(reply: bytes, revision: int) -> None:
+        if not future.done():
+            future.set_result((reply, revision))
 
     size_bytes = sum(map(len, chain.from_iterable(block.commands)))
-    return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), replied
+    return PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, until=until), future
 
 
 class _Upload:
     """Uploads an oversized block in sequential chunks, then runs it (`kvstore/redis/internal/uploads.py`)."""
 
-    def __init__(self, store: Store, waiting: Waiting) -> None:
+    def __init__(self, store: Store, pending: PendingBlock) -> None:
         self._store = store
-        self._waiting = waiting
-        self._commands = uploads.commands_for(waiting.block, b"%030x" % store.chance.getrandbits(120))
+        self._pending = pending
+        self._commands = uploads.commands_for(pending.block, b"%030x" % store.rng.getrandbits(120))
 
-    def go_on(self) -> None:
+    def send_next(self) -> None:
         """Send the next chunk or, after the last chunk, the command that runs the upload."""
-        store, waiting = self._store, self._waiting
+        store, pending = self._store, self._pending
         try:
             command = next(self._commands)
-        except RequestRefused as refused:
-            waiting.on_reply(block_replies.REFUSED + refused.text.encode(), 0)
+        except RequestRefused as failure:
+            pending.on_reply(block_replies.REFUSED + failure.text.encode(), 0)
             return
         if command[0] == UPLOADED:
-            waiting.block = replace(waiting.block, commands=(command,), watched=())
-            waiting.size_bytes = _REQUEST_BYTES_MAX  # an expensive block gets a request to itself
-            store.settle(waiting, block_replies.NEEDS_LOG, 0)
+            pending.block = replace(pending.block, commands=(command,), watched=())
+            pending.size_bytes = _REQUEST_BYTES_MAX  # an expensive block gets a request to itself
+            store.handle_reply(pending, block_replies.NEEDS_LOG, 0)
         else:
             block = Block(0, 2, (command,))
-            store.run(block, self._stored, writes=True, size_bytes=len(command[-1]), until=waiting.until)
+            store.run(block, self._on_chunk_reply, writes=True, size_bytes=len(command[-1]), until=pending.until)
 
-    def _stored(self, reply: bytes, revision: int) -> None:
+    def _on_chunk_reply(self, reply: bytes, revision: int) -> None:
         if reply == b":1\r\n":
-            self.go_on()
+            self.send_next()
         elif reply[:1].isalpha() or reply.startswith((LOADING, NOAUTH, NOT_RUN)):
-            self._waiting.on_reply(reply, revision)
+            self._pending.on_reply(reply, revision)
         else:  # whether or not the chunk was stored, the block has not run
-            self._waiting.on_reply(
+            self._pending.on_reply(
                 not_run("the upload of this large command to the store did not finish in time"), NO_REVISION
             )
 
@@ -313,115 +313,122 @@ class _Lane:
         self._intent = intent
         self._store = store
         self._writes = writes
-        self._waiting: deque[Waiting] = deque()
-        self._under_way = 0
-        self._is_due = False
+        self._pending: deque[PendingBlock] = deque()
+        self._in_flight = 0
+        self._is_scheduled = False
 
-    def add(self, waiting: Waiting) -> None:
-        if len(self._waiting) >= WAITING_MAX:
-            waiting.on_reply(
+    def add(self, pending: PendingBlock) -> None:
+        if len(self._pending) >= WAITING_MAX:
+            pending.on_reply(
                 not_run(f"{WAITING_MAX} commands are already queued in this gateway; send fewer at a time"), NO_REVISION
             )
             return
-        self._waiting.append(waiting)
-        if not self._is_due and self._under_way < UNDER_WAY_MAX:
-            self._is_due = True
+        self._pending.append(pending)
+        if not self._is_scheduled and self._in_flight < IN_FLIGHT_MAX:
+            self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._send)
 
-    def _send(self, trouble: str = "") -> None:
+    def _send(self, problem: str = "") -> None:
         """Send queued blocks. `problem` describes any store problem that delayed them."""
-        self._is_due = False
+        self._is_scheduled = False
         store, now = self._store, asyncio.get_running_loop().time()
-        while self._waiting and self._under_way < UNDER_WAY_MAX:
-            sent = self._take(now, trouble)
-            if not sent:
+        while self._pending and self._in_flight < IN_FLIGHT_MAX:
+            batch = self._next_batch(now, problem)
+            if not batch:
                 continue
-            request = RunCommands(store.root, tuple([one.block for one in sent]), self._defers)
-            timeout_s = min([one.until for one in sent]) - now
+            request = RunCommands(store.root, tuple([pending.block for pending in batch]), self._defers)
+            timeout_s = min([pending.until for pending in batch]) - now
             try:
                 if self._intent is None:
-                    late = partial(_tell_late, sent) if self._writes and any(one.on_late for one in sent) else None
-                    future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=late)
+                    on_late = (
+                        partial(_deliver_late_replies, batch)
+                        if self._writes and any(pending.on_late for pending in batch)
+                        else None
+                    )
+                    future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=on_late)
                 else:
                     future = (self._intent.commit if self._writes else self._intent.read)(request, timeout_s)
             except KvError as failure:
-                for one in sent:
-                    store.fail(one, failure, is_alone=len(sent) == 1)
+                for pending in batch:
+                    store.handle_failure(pending, failure, is_alone=len(batch) == 1)
                 continue
-            self._under_way += 1
-            future.add_done_callback(partial(self._on_reply, sent, now, timeout_s < _HURRIED_S and not trouble))
+            self._in_flight += 1
+            future.add_done_callback(partial(self._on_reply, batch, now, timeout_s < _URGENT_S and not problem))
 
-    def _take(self, now: float, trouble: str) -> list[Waiting]:
+    def _next_batch(self, now: float, problem: str) -> list[PendingBlock]:
         """Dequeue the blocks for the next request, failing those that are too close to their deadline."""
-        waiting, taken, size_bytes = self._waiting, list[Waiting](), 0
-        hurried = now + _HURRIED_S
-        while waiting and len(taken) < _BLOCKS_MAX:
-            one = waiting[0]
-            size_bytes += one.size_bytes
-            if taken and (size_bytes > _REQUEST_BYTES_MAX or (one.until < hurried) is not (taken[0].until < hurried)):
+        queue, batch, size_bytes = self._pending, list[PendingBlock](), 0
+        urgent_before = now + _URGENT_S
+        while queue and len(batch) < _BLOCKS_MAX:
+            pending = queue[0]
+            size_bytes += pending.size_bytes
+            if batch and (
+                size_bytes > _REQUEST_BYTES_MAX
+                or (pending.until < urgent_before) is not (batch[0].until < urgent_before)
+            ):
                 break
-            waiting.popleft()
-            if one.until > now + LEFT_MIN_S:
-                taken.append(one)
+            queue.popleft()
+            if pending.until > now + REMAINING_MIN_S:
+                batch.append(pending)
             else:
-                one.on_reply(
-                    loading(f"the command was not sent: {trouble}") if trouble else not_run(_USED_UP), NO_REVISION
+                pending.on_reply(
+                    loading(f"the command was not sent: {problem}") if problem else not_run(_TIMED_OUT), NO_REVISION
                 )
-        return taken
+        return batch
 
     def _on_reply(
-        self, sent: list[Waiting], sent_at: float, is_hurried: bool, future: asyncio.Future[CommandsResult]
+        self, batch: list[PendingBlock], sent_at: float, is_urgent: bool, future: asyncio.Future[CommandsResult]
     ) -> None:
         """Dispatch the result of a request. `is_urgent` means that delays in the gateway left it a short timeout."""
-        self._under_way -= 1
+        self._in_flight -= 1
         store = self._store
         failure = None if future.cancelled() else future.exception()
-        if is_hurried and isinstance(failure, KvError) and failure.code == "timeout":
-            failure = GatewayBusy(_USED_UP)
-        took_s = asyncio.get_running_loop().time() - sent_at
+        if is_urgent and isinstance(failure, KvError) and failure.code == "timeout":
+            failure = GatewayBusy(_TIMED_OUT)
+        elapsed_s = asyncio.get_running_loop().time() - sent_at
         if failure is not None and not isinstance(failure, (Refused, GatewayBusy)):
-            trouble = str(failure)
+            problem = str(failure)
         else:
-            trouble = f"the store took {took_s:.1f} s for the previous request" if took_s > _SLOW_S else ""
+            problem = f"the store took {elapsed_s:.1f} s for the previous request" if elapsed_s > _SLOW_S else ""
         # In other lanes, the delay may be due to a script's write intent.
-        if trouble and (self._defers or not self._writes):
-            store.note_trouble(trouble)
+        if problem and (self._defers or not self._writes):
+            store.record_problem(problem)
         if failure is None and not future.cancelled():
             result = future.result()
-            for place, (one, reply) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
-                later = len(sent) - place if self._writes else 0  # each may have advanced the revision
-                store.settle(one, reply, max(0, result.revision - later))
+            for position, (pending, reply) in enumerate(zip(batch, result.answers[: len(batch)], strict=True), 1):
+                later_writes = len(batch) - position if self._writes else 0  # each may have advanced the revision
+                store.handle_reply(pending, reply, max(0, result.revision - later_writes))
         else:
             assert isinstance(failure, KvError), f"expected a result or a KvError, got {failure!r}"
-            for one in sent:
-                store.fail(one, failure, is_alone=len(sent) == 1)
-        if self._waiting and not self._is_due:
-            self._send(trouble)
+            for pending in batch:
+                store.handle_failure(pending, failure, is_alone=len(batch) == 1)
+        if self._pending and not self._is_scheduled:
+            self._send(problem)
 
 
-def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
+def _deliver_late_replies(batch: list[PendingBlock], result: CommandsResult) -> None:
     """Deliver the late replies to a request whose outcome was unknown."""
-    for place, one in enumerate(sent):
-        if one.on_late is not None:
-            has_run = result.answers and not result.answers[place][:1].isalpha()
-            one.on_late(result.answers[place] if has_run else None)
+    for index, pending in enumerate(batch):
+        if pending.on_late is not None:
+            has_run = result.answers and not result.answers[index][:1].isalpha()
+            pending.on_late(result.answers[index] if has_run else None)
 
 
-def refusal(reply: bytes) -> bytes:
+def rejection_reply(reply: bytes) -> bytes:
     """Convert `block_replies.REFUSED` or `TOO_LARGE` to an error reply."""
     if reply == block_replies.TOO_LARGE:
         return error(f"ERR reply exceeds the limit of {RESULT_BYTES_MAX} bytes; request less data at a time")
     return error(reply.removeprefix(block_replies.REFUSED).decode())
 
 
-def loading(why: str) -> bytes:
+def loading(reason: str) -> bytes:
     """Return the error for a command that did not run because the store is unavailable."""
-    return LOADING + error(why)[1:]
+    return LOADING + error(reason)[1:]
 
 
-def not_run(why: str) -> bytes:
+def not_run(reason: str) -> bytes:
     """Return the error for a command that did not run, although the store may be healthy."""
-    return NOT_RUN + error(why)[1:]
+    return NOT_RUN + error(reason)[1:]
 
 
 def error_reply(failure: KvError) -> bytes:
@@ -435,7 +442,7 @@ def error_reply(failure: KvError) -> bytes:
             return error(
                 "OOM command not allowed when used memory > 'maxmemory'. Delete keys, or raise the store's quota"
             )
-        if failure.code in _NO_ACCESS_KEY:
+        if failure.code in _UNAUTHENTICATED_CODES:
             return error("NOAUTH Authentication required.")
         if failure.code == "access_denied":
             return error(f"NOPERM {failure.message}")

@@ -13,30 +13,30 @@ _T = TypeVar("_T")
 
 
 @types.coroutine
-def charged(time: TimeShares, account: Caller, work: Coroutine[Any, Any, _T]) -> Generator[Any, None, _T]:
+def run_metered(time: TimeShares, account: Caller, coroutine: Coroutine[Any, Any, _T]) -> Generator[Any, None, _T]:
     """Await `coroutine` and charge its running time to `account`. Time spent suspended is not charged."""
-    thrown: BaseException | None = None
+    pending_error: BaseException | None = None
     while True:
-        began = time.now()
+        started_at = time.now()
         try:
-            awaited = work.send(None) if thrown is None else work.throw(thrown)
+            awaited = coroutine.send(None) if pending_error is None else coroutine.throw(pending_error)
         except StopIteration as stop:
             result: _T = stop.value
             return result
         finally:
-            time.charge_step(account, began)
+            time.charge_step(account, started_at)
         try:
-            thrown = yield awaited
+            pending_error = yield awaited
         except GeneratorExit:
-            work.close()
+            coroutine.close()
             raise
         except BaseException as error:  # forward exceptions, such as cancellation, to the coroutine
-            thrown = error
+            pending_error = error
 
 
-async def wait_for_time(time: TimeShares, account: Caller) -> None:
+async def wait_for_turn(time: TimeShares, account: Caller) -> None:
     """Wait until `account` is no longer throttled. The caller must not hold resources that other accounts need."""
     while account in time.waiting:
-        over = asyncio.Event()
-        time.waits(account, over.set)
-        await over.wait()
+        resumed = asyncio.Event()
+        time.waits(account, resumed.set)
+        await resumed.wait()

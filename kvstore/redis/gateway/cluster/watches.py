@@ -19,15 +19,15 @@ class Waiter(Protocol):
     def wake(self) -> None: ...
 
 
-class _Watched:
+class _KeyWatch:
     """The watch on one key, and its waiters."""
 
     __slots__ = ("revision", "stream_state", "task", "waiters")
 
     def __init__(self) -> None:
-        self.waits: dict[Waiter, None] = {}  # in arrival order
+        self.waiters: dict[Waiter, None] = {}  # in arrival order
         self.revision = 0  # revision of the last event
-        self.news: object = ()  # as of the last event
+        self.stream_state: object = ()  # as of the last event
         self.task: asyncio.Task[None] | None = None
 
 
@@ -36,54 +36,54 @@ class Watches:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._keys: dict[bytes, _Watched] = {}
+        self._keys: dict[bytes, _KeyWatch] = {}
 
-    def add(self, wait: Waiter, revision: int) -> None:
+    def add(self, waiter: Waiter, revision: int) -> None:
         """Register `waiter` to be woken by changes after `revision`."""
-        is_late = False
-        for key in wait.records:
+        missed_change = False
+        for key in waiter.records:
             watched = self._keys.get(key)
             if watched is None:
-                watched = self._keys[key] = _Watched()
+                watched = self._keys[key] = _KeyWatch()
                 watched.task = asyncio.get_running_loop().create_task(
-                    self._watch(key, watched, revision + 1, is_stream=wait.reads_streams)
+                    self._watch(key, watched, revision + 1, is_stream=waiter.reads_streams)
                 )
-            watched.waits[wait] = None
-            is_late = is_late or watched.revision > revision
-        if is_late:
-            wait.wake()
+            watched.waiters[waiter] = None
+            missed_change = missed_change or watched.revision > revision
+        if missed_change:
+            waiter.wake()
 
-    def remove(self, wait: Waiter) -> None:
+    def remove(self, waiter: Waiter) -> None:
         """Unregister `waiter` and wake the next one, since more elements may be available."""
-        for key in wait.records:
+        for key in waiter.records:
             watched = self._keys.get(key)
-            if watched is None or wait not in watched.waits:
+            if watched is None or waiter not in watched.waiters:
                 continue
-            del watched.waits[wait]
-            if watched.waits:
-                next(iter(watched.waits)).wake()
+            del watched.waiters[waiter]
+            if watched.waiters:
+                next(iter(watched.waiters)).wake()
             else:
                 del self._keys[key]
                 if watched.task is not None:
                     watched.task.cancel()
 
-    async def _watch(self, key: bytes, watched: _Watched, from_revision: int, *, is_stream: bool) -> None:
+    async def _watch(self, key: bytes, watched: _KeyWatch, from_revision: int, *, is_stream: bool) -> None:
         watch = self._store.client.watch(key, from_revision=from_revision, deletes=is_stream, future=True)
         try:
             async for event in watch:
                 watched.revision = event.revision
                 if not is_stream:
-                    next(iter(watched.waits)).wake()  # `remove` wakes the next waiter in turn
+                    next(iter(watched.waiters)).wake()  # `remove` wakes the next waiter in turn
                     continue
-                news = None if event.record is None else news_of(event.record.value)
-                if news != watched.news:
-                    watched.news = news
-                    for wait in tuple(watched.waits):  # several clients may read the same entry
-                        wait.wake()
+                stream_state = None if event.record is None else news_of(event.record.value)
+                if stream_state != watched.stream_state:
+                    watched.stream_state = stream_state
+                    for waiter in tuple(watched.waiters):  # several clients may read the same entry
+                        waiter.wake()
         except KvError:
             # Each client retries and registers a new watch, or receives an error if the store is unreachable.
             del self._keys[key]
-            for wait in tuple(watched.waits):
-                wait.wake()
+            for waiter in tuple(watched.waiters):
+                waiter.wake()
         finally:
             await watch.close()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvstore.protocol.errors import Refused
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_count
 from kvstore.redis.protocol.numbers import integer, natural
@@ -20,7 +20,7 @@ VERSION = "7.0.15"
 _DEFAULT_USER = b"default"
 _OK = b"+OK\r\n"
 # Error code prefixes that indicate a failed handshake with a node rather than a wrong password.
-_NOT_THE_PASSWORD = ("tls_", "certificate_", "wrong_cluster", "version_mismatch")
+_HANDSHAKE_ERRORS = ("tls_", "certificate_", "wrong_cluster", "version_mismatch")
 
 
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
@@ -28,16 +28,16 @@ async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
     try:
         store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
     except (ValueError, Refused) as failure:
-        if isinstance(failure, Refused) and failure.code.startswith(_NOT_THE_PASSWORD):
-            why = "the gateway cannot connect to its cluster; correct its KVSTORE_URL or its certificates"
-            raise CommandError(f"ERR the password was not checked: {why} [{failure.code}]") from None
+        if isinstance(failure, Refused) and failure.code.startswith(_HANDSHAKE_ERRORS):
+            reason = "the gateway cannot connect to its cluster; correct its KVSTORE_URL or its certificates"
+            raise CommandError(f"ERR the password was not checked: {reason} [{failure.code}]") from None
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.") from None
-    if not connection.connections.has_place(connection, store):
+    if not connection.connections.has_slot(connection, store):
         raise CommandError("ERR max number of clients reached")
     connection.admit(store, name.decode())
 
 
-@handler("AUTH", -2, Right.NONE)
+@handler("AUTH", -2, Permission.NONE)
 def auth(connection: Connection, args: Command) -> None:
     if len(args) > 3:
         raise syntax_error()
@@ -47,10 +47,10 @@ def auth(connection: Connection, args: Command) -> None:
         await _log_in(connection, name, secret)
         return _OK
 
-    connection.work(run())
+    connection.run_async(run())
 
 
-@handler("HELLO", -1, Right.NONE)
+@handler("HELLO", -1, Permission.NONE)
 def hello(connection: Connection, args: Command) -> bytes | None:
     protocol = connection.protocol
     if len(args) > 1:
@@ -60,19 +60,19 @@ def hello(connection: Connection, args: Command) -> bytes | None:
             raise CommandError("ERR Protocol version is not an integer or out of range") from None
         if protocol not in (2, 3):
             raise CommandError("NOPROTO unsupported protocol version")
-    name, user = connection.name, None
+    name, credentials = connection.name, None
     options = args[2:]
     while options:
         option = options[0].upper()
         if option == b"AUTH" and len(options) > 2:
-            user, options = (options[1], options[2]), options[3:]
+            credentials, options = (options[1], options[2]), options[3:]
         elif option == b"SETNAME" and len(options) > 1:
-            name, options = _checked_name(options[1]), options[2:]
+            name, options = _validate_name(options[1]), options[2:]
         else:
             raise CommandError(f"ERR Syntax error in HELLO option '{options[0].decode(errors='replace')}'")
 
-    def done() -> bytes:
-        if not connection.is_admitted:
+    def finish() -> bytes:
+        if not connection.is_authenticated:
             raise CommandError(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
                 "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at "
@@ -91,30 +91,30 @@ def hello(connection: Connection, args: Command) -> bytes | None:
             }
         )
 
-    if user is None:
-        return done()
+    if credentials is None:
+        return finish()
 
     async def run() -> bytes:
-        await _log_in(connection, *user)
-        return done()
+        await _log_in(connection, *credentials)
+        return finish()
 
-    connection.work(run())
+    connection.run_async(run())
     return None
 
 
-@handler("SELECT", 2, Right.LOGIN)
+@handler("SELECT", 2, Permission.LOGIN)
 def select(connection: Connection, args: Command) -> bytes:
     connection.select(args[1])
     return _OK
 
 
-@handler("QUIT", -1, Right.NONE)
+@handler("QUIT", -1, Permission.NONE)
 def quit_(connection: Connection, args: Command) -> bytes:
-    connection.end()
+    connection.close_soon()
     return _OK
 
 
-@handler("RESET", 1, Right.NONE)
+@handler("RESET", 1, Permission.NONE)
 def reset(connection: Connection, args: Command) -> bytes:
     connection.reset()
     return b"+RESET\r\n"
@@ -123,7 +123,7 @@ def reset(connection: Connection, args: Command) -> bytes:
 @handler(
     "ACL",
     -2,
-    {b"WHOAMI": Right.LOGIN},
+    {b"WHOAMI": Permission.LOGIN},
     advice="Only ACL WHOAMI is supported. Use `kvstore access` to manage access keys.",
     is_local=True,
 )
@@ -134,13 +134,13 @@ def acl(connection: Connection, args: Command) -> bytes:
 # --- CLIENT -----------------------------------------------------------------------------------------------------------
 
 
-def _checked_name(name: bytes) -> bytes:
+def _validate_name(name: bytes) -> bytes:
     if any(not 33 <= byte <= 126 for byte in name):
         raise CommandError("ERR Client names cannot contain spaces, newlines or special characters.")
     return name
 
 
-def _described(connection: Connection) -> str:
+def _describe(connection: Connection) -> str:
     now = connection.backend.now()
     fields = {
         "id": connection.id,
@@ -148,7 +148,7 @@ def _described(connection: Connection) -> str:
         "laddr": connection.local_address,
         "name": connection.name.decode(),
         "age": int(now - connection.opened_at),
-        "idle": int(now - connection.used_at),
+        "idle": int(now - connection.last_active_at),
         "flags": connection.flags,
         "db": connection.database,
         "sub": len(connection.channels),
@@ -165,112 +165,118 @@ def _described(connection: Connection) -> str:
     "CLIENT",
     -2,
     # LIST, KILL and UNBLOCK are restricted to `_visible_connections`.
-    dict.fromkeys(b"GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK".split(), Right.LOGIN),
+    dict.fromkeys(
+        b"GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK".split(), Permission.LOGIN
+    ),
     is_local=True,
 )
 def client(connection: Connection, args: Command) -> bytes:
-    what, rest = args[1].upper().decode(), args[2:]
-    least, most, function = _CLIENT[what]
-    if not least <= len(rest) <= most:
-        raise wrong_count(f"client|{what.lower()}")
+    subcommand, rest = args[1].upper().decode(), args[2:]
+    min_args, max_args, function = _CLIENT_SUBCOMMANDS[subcommand]
+    if not min_args <= len(rest) <= max_args:
+        raise wrong_count(f"client|{subcommand.lower()}")
     return connection.encode(function(connection, rest))
 
 
 def _set_name(connection: Connection, args: Command) -> str:
-    connection.name = _checked_name(args[0])
+    connection.name = _validate_name(args[0])
     return "OK"
 
 
-def _fits(option: bytes, value: bytes) -> Callable[[Connection], bool]:
+def _parse_filter(option: bytes, value: bytes) -> Callable[[Connection], bool]:
     """Return a connection predicate for a filter such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
     name, text = option.upper(), value.decode(errors="replace")
     if name == b"ID":
-        number = natural(value, "ERR client-id should be greater than 0", 1)
-        return lambda one: one.id == number
+        client_id = natural(value, "ERR client-id should be greater than 0", 1)
+        return lambda other: other.id == client_id
     if name == b"TYPE":
-        if value.upper() not in _HAS_SUBSCRIBED:
+        if value.upper() not in _IS_SUBSCRIBED_BY_TYPE:
             raise CommandError(f"ERR Unknown client type '{text}'")
-        return lambda one: one.is_subscribed is _HAS_SUBSCRIBED[value.upper()]
+        return lambda other: other.is_subscribed is _IS_SUBSCRIBED_BY_TYPE[value.upper()]
     if name == b"ADDR":
-        return lambda one: one.peer == text
+        return lambda other: other.peer == text
     if name == b"LADDR":
-        return lambda one: one.local_address == text
+        return lambda other: other.local_address == text
     if name == b"USER":
-        return lambda one: one.user == text
+        return lambda other: other.user == text
     raise syntax_error()
 
 
 # A gateway has no replicas, so the replication types match no connection.
-_HAS_SUBSCRIBED = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA": None, b"SLAVE": None}
+_IS_SUBSCRIBED_BY_TYPE = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA": None, b"SLAVE": None}
 
 
-def _reached(connection: Connection) -> list[Connection]:
+def _visible_connections(connection: Connection) -> list[Connection]:
     """Return the open connections that a client may list and kill.
 
     These are the connections with the same access key, or all of them if the client uses the gateway's own permissions.
     """
-    own = connection.backend.own
-    found = [one for one in connection.connections.by_id.values() if not one.is_closing]
-    if connection.store is own:
-        return found
-    return [one for one in found if one.is_admitted and one.store is not own and one.user == connection.user]
+    gateway_store = connection.backend.own
+    connections = [other for other in connection.connections.by_id.values() if not other.is_closing]
+    if connection.store is gateway_store:
+        return connections
+    return [
+        other
+        for other in connections
+        if other.is_authenticated and other.store is not gateway_store and other.user == connection.user
+    ]
 
 
 def _list(connection: Connection, args: Command) -> bytes:
-    connections = _reached(connection)
+    connections = _visible_connections(connection)
     if len(args) > 1 and args[0].upper() == b"ID":
-        wanted = {natural(number, "ERR Invalid client ID") for number in args[1:]}
-        connections = [one for one in connections if one.id in wanted]
+        client_ids = {natural(number, "ERR Invalid client ID") for number in args[1:]}
+        connections = [other for other in connections if other.id in client_ids]
     elif len(args) == 2 and args[0].upper() == b"TYPE":
-        connections = list(filter(_fits(*args), connections))
+        connections = list(filter(_parse_filter(*args), connections))
     elif args:
         raise syntax_error()
-    return "".join(_described(one) + "\n" for one in connections).encode()
+    return "".join(_describe(other) + "\n" for other in connections).encode()
 
 
 def _kill(connection: Connection, args: Command) -> str | int:
     """Handle `CLIENT KILL ip:port` and `CLIENT KILL ID id ADDR ip:port USER name SKIPME yes`."""
-    connections = _reached(connection)
+    connections = _visible_connections(connection)
     if len(args) == 1:
-        found = list(filter(_fits(b"ADDR", args[0]), connections))
-        if not found:
+        matches = list(filter(_parse_filter(b"ADDR", args[0]), connections))
+        if not matches:
             raise CommandError("ERR No such client")
-        found[0].end()
+        matches[0].close_soon()
         return "OK"
     if len(args) % 2:
         raise syntax_error()
-    skips_me = True
+    skip_me = True
     for option, value in zip(args[::2], args[1::2], strict=True):
         if option.upper() == b"SKIPME" and value.lower() in (b"yes", b"no"):
-            skips_me = value.lower() == b"yes"
+            skip_me = value.lower() == b"yes"
         else:
-            connections = list(filter(_fits(option, value), connections))
-    if skips_me:
-        connections = [one for one in connections if one is not connection]
-    for one in connections:
-        one.end()
+            connections = list(filter(_parse_filter(option, value), connections))
+    if skip_me:
+        connections = [other for other in connections if other is not connection]
+    for other in connections:
+        other.close_soon()
     return len(connections)
 
 
 def _unblock(connection: Connection, args: Command) -> int:
     try:
-        number = integer(args[0])
+        client_id = integer(args[0])
     except CommandError:
         raise not_an_integer() from None
-    why = args[1].upper() if len(args) > 1 else b"TIMEOUT"
-    if why not in (b"TIMEOUT", b"ERROR"):
+    reason = args[1].upper() if len(args) > 1 else b"TIMEOUT"
+    if reason not in (b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    for other in _reached(connection):
-        if other.id == number and other.cancel_wait is not None:
-            other.cancel_wait(why.decode().lower())
+    for other in _visible_connections(connection):
+        if other.id == client_id and other.cancel_wait is not None:
+            other.cancel_wait(reason.decode().lower())
             return 1
     return 0
 
 
-def _set_replies(connection: Connection, args: Command) -> str:
+def _set_reply_mode(connection: Connection, args: Command) -> str:
     if args[0].upper() not in (b"ON", b"OFF", b"SKIP"):
         raise syntax_error()
-    connection.set_replies(args[0].upper())
+    connection.set_reply_mode(args[0].upper())
     return "OK"
 
 
@@ -287,14 +293,14 @@ def _set_no_evict(connection: Connection, args: Command) -> str:
 
 
 # Subcommand -> (minimum argument count, maximum argument count, handler).
-_CLIENT: dict[str, tuple[int, int, Callable[[Connection, Command], object]]] = {
+_CLIENT_SUBCOMMANDS: dict[str, tuple[int, int, Callable[[Connection, Command], object]]] = {
     "ID": (0, 0, lambda connection, _: connection.id),
     "GETNAME": (0, 0, lambda connection, _: connection.name or None),
     "SETNAME": (1, 1, _set_name),
     "SETINFO": (2, 2, _set_info),
     "NO-EVICT": (1, 1, _set_no_evict),
-    "REPLY": (1, 1, _set_replies),
-    "INFO": (0, 0, lambda connection, _: (_described(connection) + "\n").encode()),
+    "REPLY": (1, 1, _set_reply_mode),
+    "INFO": (0, 0, lambda connection, _: (_describe(connection) + "\n").encode()),
     "LIST": (0, 1000, _list),
     "KILL": (1, 20, _kill),
     "UNBLOCK": (1, 2, _unblock),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.protocol.errors import KvError
-from kvstore.redis.gateway.cluster.matching import fitting
+from kvstore.redis.gateway.cluster.matching import matching_names
 from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.commands.scripts import run_code
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.libraries import Library, packed, unpacked
 from kvstore.redis.gateway.scripts.lua_values import decoded
@@ -18,8 +18,8 @@ from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import Members, Reply
 
 
-@handler("FCALL", -3, Right.REDIS)
-@handler("FCALL_RO", -3, Right.REDIS)
+@handler("FCALL", -3, Permission.REDIS)
+@handler("FCALL_RO", -3, Permission.REDIS)
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
     with suppress(CommandError):  # the sandbox reports this error after looking up the function
@@ -27,44 +27,46 @@ def call_function(connection: Connection, args: Command) -> None:
     run_code(connection, args, keys)
 
 
-@handler("FUNCTION", -2, dict.fromkeys(b"DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS".split(), Right.REDIS))
+@handler("FUNCTION", -2, dict.fromkeys(b"DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS".split(), Permission.REDIS))
 def function(connection: Connection, args: Command) -> None:
     async def run() -> bytes:
         try:
             return connection.encode(await _run(connection, args))
         except KvError as failure:
-            return connection.told(error_reply(failure))
+            return connection.client_error(error_reply(failure))
 
-    connection.work(run())
+    connection.run_async(run())
 
 
 async def _run(connection: Connection, args: Command) -> Reply:
-    stored, store, until = connection.backend.libraries, connection.store, connection.until
+    registry, store, until = connection.backend.libraries, connection.store, connection.until
     subcommand = args[1].decode()
     match [args[1].upper(), *args[2:]]:
         case [b"LOAD", *options, code]:
             for option in options:
                 if option.upper() != b"REPLACE":
                     raise CommandError(f"ERR Unknown option given: {decoded(option)}")
-            library = await _checked(connection, code)
-            await stored.change(store, lambda old: _with(old, [library], replaces=bool(options), quote="'"), until)
+            library = await _compile_library(connection, code)
+            await registry.change(
+                store, lambda old: _merge_libraries(old, [library], replaces=bool(options), quote="'"), until
+            )
             return library.name
         case [b"DELETE", name]:
-            await stored.change(store, lambda old: _without(old, name), until)
+            await registry.change(store, lambda old: _remove_library(old, name), until)
         case [b"FLUSH"] | [b"FLUSH", _]:
             if len(args) == 3 and args[2].upper() not in (b"SYNC", b"ASYNC"):
                 raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
-            await stored.replace(store, [], until)
+            await registry.replace(store, [], until)
         case [b"RESTORE", payload] | [b"RESTORE", payload, _]:
             await _restore(connection, payload, args[3].upper() if len(args) == 4 else b"APPEND")
         case [b"DUMP"]:
-            _, libraries = await stored.read(until)
+            _, libraries = await registry.read(until)
             return packed(libraries)
         case [b"LIST", *options]:
-            _, libraries = await stored.read(until)
-            return _listed(libraries, options)
+            _, libraries = await registry.read(until)
+            return _list_libraries(libraries, options)
         case [b"STATS"]:
-            _, libraries = await stored.read(until)
+            _, libraries = await registry.read(until)
             count = sum(len(library.functions) for library in libraries)
             counts = {b"libraries_count": len(libraries), b"functions_count": count}
             return {b"running_script": None, b"engines": {b"LUA": counts}}
@@ -79,8 +81,8 @@ async def _run(connection: Connection, args: Command) -> Reply:
     return "OK"
 
 
-async def _checked(connection: Connection, code: bytes) -> Library:
-    library = await connection.backend.runner_of(connection.store).check(code, connection.until, is_library=True)
+async def _compile_library(connection: Connection, code: bytes) -> Library:
+    library = await connection.backend.runner_for(connection.store).check(code, connection.until, is_library=True)
     assert library is not None
     return library
 
@@ -93,14 +95,16 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
         dumped = unpacked(payload)
     except ValueError:
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
-    new = [await _checked(connection, library.code) for library in dumped]
+    new = [await _compile_library(connection, library.code) for library in dumped]
     if policy == b"FLUSH":
-        await backend.libraries.replace(store, _with([], new, replaces=False), until)
+        await backend.libraries.replace(store, _merge_libraries([], new, replaces=False), until)
     else:
-        await backend.libraries.change(store, lambda old: _with(old, new, replaces=policy == b"REPLACE"), until)
+        await backend.libraries.change(
+            store, lambda old: _merge_libraries(old, new, replaces=policy == b"REPLACE"), until
+        )
 
 
-def _with(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:
+def _merge_libraries(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:
     """Merge `new` into `old`. Raises `CommandError` on a name clash, unless `replaces` is true.
 
     `quote` surrounds the library name in the error message.
@@ -113,29 +117,32 @@ def _with(old: list[Library], new: list[Library], *, replaces: bool, quote: str 
     return list(by_name.values())
 
 
-def _without(old: list[Library], name: bytes) -> list[Library]:
-    kept = [library for library in old if library.name != name]
-    if len(kept) == len(old):
+def _remove_library(old: list[Library], name: bytes) -> list[Library]:
+    remaining = [library for library in old if library.name != name]
+    if len(remaining) == len(old):
         raise CommandError("ERR Library not found")
-    return kept
+    return remaining
 
 
-def _listed(libraries: list[Library], options: list[bytes]) -> Reply:
-    with_code, wanted, rest = False, None, iter(options)
+def _list_libraries(libraries: list[Library], options: list[bytes]) -> Reply:
+    with_code, name_pattern, rest = False, None, iter(options)
     for option in rest:
         if option.upper() == b"WITHCODE" and not with_code:
             with_code = True
-        elif option.upper() != b"LIBRARYNAME" or wanted is not None:
+        elif option.upper() != b"LIBRARYNAME" or name_pattern is not None:
             raise CommandError(f"ERR Unknown argument {decoded(option)}")
-        elif (wanted := next(rest, None)) is None:
+        elif (name_pattern := next(rest, None)) is None:
             raise CommandError("ERR library name argument was not given")
-    names = fitting([b"*" if wanted is None else wanted.lower()], [library.name.lower() for library in libraries])
-    return [_described(library, with_code) for library in libraries if library.name.lower() in names]
+    names = matching_names(
+        [b"*" if name_pattern is None else name_pattern.lower()], [library.name.lower() for library in libraries]
+    )
+    return [_describe_library(library, with_code) for library in libraries if library.name.lower() in names]
 
 
-def _described(library: Library, with_code: bool) -> Reply:
+def _describe_library(library: Library, with_code: bool) -> Reply:
     functions = [
-        {b"name": one.name, b"description": one.description, b"flags": Members(one.flags)} for one in library.functions
+        {b"name": function.name, b"description": function.description, b"flags": Members(function.flags)}
+        for function in library.functions
     ]
-    about = {b"library_name": library.name, b"engine": b"LUA", b"functions": functions}
-    return {**about, b"library_code": library.code} if with_code else about
+    description = {b"library_name": library.name, b"engine": b"LUA", b"functions": functions}
+    return {**description, b"library_code": library.code} if with_code else description

@@ -6,12 +6,12 @@ import hiredis
 
 from kvstore.protocol.model import Block
 from kvstore.redis.arguments.registry import COMMANDS
-from kvstore.redis.gateway.cluster.matching import check_patterns, fitting
+from kvstore.redis.gateway.cluster.matching import check_patterns, matching_names
 from kvstore.redis.gateway.cluster.store import NO_REVISION, NOAUTH, Counts
 from kvstore.redis.gateway.commands.client import VERSION
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
-from kvstore.redis.gateway.connections.statistics import Calls
+from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.statistics import CommandStats
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
@@ -21,28 +21,28 @@ from kvstore.system.descriptors import current_limit, shares_of
 
 _OK = b"+OK\r\n"
 # INFO sections that query the store. Apart from Keyspace and Memory, they do so only to check the client's permissions.
-_WITH_COUNTS = frozenset({"clients", "memory", "stats", "commandstats", "errorstats", "keyspace"})
-_DEFAULT = frozenset({"server", "persistence", "replication", "cluster", *_WITH_COUNTS} - {"commandstats"})
+_STORE_SECTIONS = frozenset({"clients", "memory", "stats", "commandstats", "errorstats", "keyspace"})
+_DEFAULT_SECTIONS = frozenset({"server", "persistence", "replication", "cluster", *_STORE_SECTIONS} - {"commandstats"})
 
 
-@handler("INFO", -1, Right.LOGIN, is_local=True)
+@handler("INFO", -1, Permission.LOGIN, is_local=True)
 def info(connection: Connection, args: Command) -> bytes | None:
     """Handle INFO. This never fails, because libraries send it on connecting and some give up after an error."""
 
     async def run() -> bytes:
-        await read_counts(connection)
-        return info_text(connection, args)
+        await refresh_counts(connection)
+        return render_info(connection, args)
 
-    if _WITH_COUNTS.isdisjoint(_sections(args)):
-        return info_text(connection, args)
-    connection.work(run())
+    if _STORE_SECTIONS.isdisjoint(_requested_sections(args)):
+        return render_info(connection, args)
+    connection.run_async(run())
     return None
 
 
-async def read_counts(connection: Connection) -> None:
+async def refresh_counts(connection: Connection) -> None:
     """Refresh `Store.counts`. If the store is unavailable, the old counts are kept and INFO reports their age."""
     store = connection.store
-    reply, revision = await store.ask(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
+    reply, revision = await store.execute(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
     if reply[:1] == b"*":
         reader = hiredis.Reader()
         reader.feed(reply)
@@ -52,7 +52,7 @@ async def read_counts(connection: Connection) -> None:
         store.counts = None
 
 
-def info_text(connection: Connection, args: Command) -> bytes:
+def render_info(connection: Connection, args: Command) -> bytes:
     """Render the INFO reply from the cached counts, omitting unknown and restricted fields.
 
     Admins and clients that may read all Redis keys see gateway-wide statistics. Other clients see only those of their
@@ -61,8 +61,8 @@ def info_text(connection: Connection, args: Command) -> bytes:
     backend, connections, counts = connection.backend, connection.connections, connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
     sees_all = size_bytes is not None or connection.store.caller == ADMINS
-    counted = connections.all_statistics() if sees_all else connection.statistics
-    clients = [one for one in connections.by_id.values() if sees_all or one.statistics is counted]
+    stats = connections.all_statistics() if sees_all else connection.statistics
+    clients = [client for client in connections.by_id.values() if sees_all or client.statistics is stats]
     uptime_s = int(backend.now() - backend.started_at)
     sections: dict[str, dict[str, object]] = {
         "Server": {
@@ -76,12 +76,12 @@ def info_text(connection: Connection, args: Command) -> bytes:
         },
         "Clients": {
             "connected_clients": len(clients),
-            "blocked_clients": sum(one.cancel_wait is not None for one in clients),
+            "blocked_clients": sum(client.cancel_wait is not None for client in clients),
             "maxclients": shares_of(current_limit()).clients,
         },
         "Memory": {
             "used_memory": size_bytes,
-            "used_memory_human": None if size_bytes is None else _for_people(size_bytes),
+            "used_memory_human": None if size_bytes is None else _format_size(size_bytes),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
             "number_of_cached_scripts": backend.texts.count if sees_all else None,
@@ -94,46 +94,48 @@ def info_text(connection: Connection, args: Command) -> bytes:
             "aof_last_write_status": "ok",
         },
         "Stats": {
-            "total_connections_received": counted.log_ins,
-            "total_commands_processed": sum(calls.run for calls in counted.calls.values()),
-            "total_net_input_bytes": counted.received_bytes,
-            "total_net_output_bytes": counted.sent_bytes,
+            "total_connections_received": stats.logins,
+            "total_commands_processed": sum(calls.run for calls in stats.calls.values()),
+            "total_net_input_bytes": stats.received_bytes,
+            "total_net_output_bytes": stats.sent_bytes,
             "evicted_keys": 0,
             "pubsub_channels": len(backend.channels.channels) if sees_all else None,
-            "total_error_replies": counted.errors.total(),
+            "total_error_replies": stats.errors.total(),
             "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.at),
         },
         "Replication": {"role": "master", "connected_slaves": 0},
-        "Commandstats": {f"cmdstat_{name.decode().lower()}": _calls_text(one) for name, one in counted.calls.items()},
-        "Errorstats": {f"errorstat_{code.decode()}": f"count={count}" for code, count in counted.errors.items()},
+        "Commandstats": {
+            f"cmdstat_{name.decode().lower()}": _format_command_stats(calls) for name, calls in stats.calls.items()
+        },
+        "Errorstats": {f"errorstat_{code.decode()}": f"count={count}" for code, count in stats.errors.items()},
         "Cluster": {"cluster_enabled": 0},
         "Keyspace": {
             f"db{number}": f"keys={keys},expires={expires},avg_ttl=0"  # in Redis, avg_ttl=0 means unknown
             for number, keys, expires in (() if counts is None else counts.databases)
         },
     }
-    wanted, lines = _sections(args), []
+    requested, lines = _requested_sections(args), []
     for title, fields in sections.items():
-        if title.lower() in wanted:
+        if title.lower() in requested:
             lines += [f"# {title}", *[f"{name}:{value}" for name, value in fields.items() if value is not None], ""]
     return connection.encode("\r\n".join(lines).encode())
 
 
-def _sections(args: Command) -> set[str]:
+def _requested_sections(args: Command) -> set[str]:
     """Return the lowercase names of the requested INFO sections."""
-    wanted = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
-    if wanted & {"all", "everything"}:
-        return {*_DEFAULT, "commandstats"}
-    return wanted | _DEFAULT if "default" in wanted else wanted
+    requested = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
+    if requested & {"all", "everything"}:
+        return {*_DEFAULT_SECTIONS, "commandstats"}
+    return requested | _DEFAULT_SECTIONS if "default" in requested else requested
 
 
-def _calls_text(calls: Calls) -> str:
+def _format_command_stats(calls: CommandStats) -> str:
     time_us = calls.time_s * 1e6
     times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.run):.2f}"
     return f"calls={calls.run},{times},rejected_calls={calls.rejected},failed_calls={calls.failed}"
 
 
-def _for_people(size_bytes: int) -> str:
+def _format_size(size_bytes: int) -> str:
     """Format a size as Redis does, for example `1.50M`."""
     power = min(4, max(0, size_bytes.bit_length() - 1) // 10)
     return f"{size_bytes / 1024**power:.2f}{'BKMGT'[power]}" if power else f"{size_bytes}B"
@@ -151,7 +153,7 @@ def _reset_statistics(connection: Connection) -> None:
 _EVENTS = "notify-keyspace-events"
 _EVENT_CLASSES = "g$lshzxetd"  # the classes that `A` expands to
 # Read-only settings that applications commonly query.
-_FIXED = {
+_FIXED_SETTINGS = {
     "appendfsync": "always",
     "appendonly": "yes",
     "databases": "16",
@@ -163,7 +165,7 @@ _FIXED = {
 }
 # Redis tuning settings are accepted but have no effect. Each access key reads back the values that it has set.
 _SETTING_CHARS_MAX = 64  # valid values are numbers, `yes` or `no`
-_WITHOUT_EFFECT = {
+_IGNORED_SETTINGS = {
     "hash-max-listpack-entries",
     "hash-max-listpack-value",
     "hash-max-ziplist-entries",
@@ -188,141 +190,148 @@ _WITHOUT_EFFECT = {
 }
 
 
-@handler("CONFIG", -2, {b"GET": Right.REDIS, b"SET": Right.REDIS, b"RESETSTAT": Right.ADMIN})
+@handler("CONFIG", -2, {b"GET": Permission.REDIS, b"SET": Permission.REDIS, b"RESETSTAT": Permission.ADMIN})
 def config(connection: Connection, args: Command) -> bytes | None:
-    what = args[1].upper()
-    if what == b"GET" and len(args) > 2:
+    subcommand = args[1].upper()
+    if subcommand == b"GET" and len(args) > 2:
         _get_config(connection, args[2:])
-    elif what == b"SET" and len(args) > 3 and len(args) % 2 == 0:
+    elif subcommand == b"SET" and len(args) > 3 and len(args) % 2 == 0:
         return _set_config(connection, args[2:])
-    elif what == b"RESETSTAT" and len(args) == 2:
+    elif subcommand == b"RESETSTAT" and len(args) == 2:
         _reset_statistics(connection)
         return _OK
     else:
-        raise wrong_count(f"config|{what.decode().lower()}")
+        raise wrong_count(f"config|{subcommand.decode().lower()}")
     return None
 
 
 def _get_config(connection: Connection, patterns: Command) -> None:
     check_patterns(patterns)
 
-    def found(reply: bytes, _revision: int) -> bytes:
+    def on_reply(reply: bytes, _revision: int) -> bytes:
         if reply[:1] == b"-":
             return reply
-        settings = {**_FIXED, **connection.store.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
-        names = fitting([text.lower() for text in patterns], [name.encode() for name in settings])
-        chosen = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
-        return connection.encode({name.encode(): value.encode() for name, value in chosen.items()})
+        settings = {
+            **_FIXED_SETTINGS,
+            **connection.store.settings,
+            _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode(),
+        }
+        names = matching_names([pattern.lower() for pattern in patterns], [name.encode() for name in settings])
+        matches = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
+        return connection.encode({name.encode(): value.encode() for name, value in matches.items()})
 
-    connection.run([b"_GET_EVENTS"], found, writes=False)
+    connection.run([b"_GET_EVENTS"], on_reply, writes=False)
 
 
 def _set_config(connection: Connection, args: Command) -> bytes | None:
-    given = {
+    settings = {
         name.decode(errors="replace").lower(): value.decode(errors="replace")
         for name, value in zip(args[::2], args[1::2], strict=True)
     }
-    for name in [name for name, value in given.items() if _FIXED.get(name) == value]:
-        del given[name]
-    for name in given:
-        if name != _EVENTS and name not in _WITHOUT_EFFECT:
-            if name in _FIXED:
+    for name in [name for name, value in settings.items() if _FIXED_SETTINGS.get(name) == value]:
+        del settings[name]
+    for name in settings:
+        if name != _EVENTS and name not in _IGNORED_SETTINGS:
+            if name in _FIXED_SETTINGS:
                 raise CommandError(
                     f"ERR CONFIG SET failed (possibly related to argument '{name}') - this setting is fixed"
                 )
             raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
-    events = given.pop(_EVENTS, None)
-    letters = None if events is None else _event_letters(events)
-    if any(len(value) > _SETTING_CHARS_MAX for value in given.values()):
+    events = settings.pop(_EVENTS, None)
+    flags = None if events is None else _normalize_event_flags(events)
+    if any(len(value) > _SETTING_CHARS_MAX for value in settings.values()):
         raise CommandError(f"ERR CONFIG SET failed - values are limited to {_SETTING_CHARS_MAX} characters")
-    connection.store.settings.update(given)
-    if letters is None:
+    connection.store.settings.update(settings)
+    if flags is None:
         return _OK
-    connection.run([b"_SET_EVENTS", letters.encode()], lambda reply, _: reply, writes=True)
+    connection.run([b"_SET_EVENTS", flags.encode()], lambda reply, _: reply, writes=True)
     return None
 
 
-def _event_letters(text: str) -> str:
+def _normalize_event_flags(flags: str) -> str:
     """Return the event flags in Redis's canonical order. Raises `CommandError` for an unknown flag."""
-    if set(text) - set("A" + _EVENT_CLASSES + "KEmn"):
+    if set(flags) - set("A" + _EVENT_CLASSES + "KEmn"):
         raise CommandError(
             f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS}') - Invalid event class character. Use "
             "'Ag$lshzxeKEtmdn'."
         )
-    classes = _EVENT_CLASSES if "A" in text else "".join(one for one in _EVENT_CLASSES if one in text)
-    return ("A" if classes == _EVENT_CLASSES else classes) + "".join(one for one in "KEmn" if one in text)
+    classes = _EVENT_CLASSES if "A" in flags else "".join(flag for flag in _EVENT_CLASSES if flag in flags)
+    return ("A" if classes == _EVENT_CLASSES else classes) + "".join(flag for flag in "KEmn" if flag in flags)
 
 
 # --- COMMAND ----------------------------------------------------------------------------------------------------------
 
 
-def _description(name: bytes) -> list[object] | None:
-    command, here = COMMANDS.get(name), HANDLERS.get(name)
+def _describe_command(name: bytes) -> list[object] | None:
+    command, gateway_handler = COMMANDS.get(name), HANDLERS.get(name)
     if command is not None and not name.startswith(b"_"):
         flags = ["write" if command.writes else "readonly"]
         if command.waits is not None:
             flags.append("blocking")
         keys = command.keys
         return [name.lower(), command.count, flags, keys.first, keys.last, keys.step if keys.first else 0]
-    return None if here is None else [name.lower(), here.count, ["noscript"], 0, 0, 0]
+    return None if gateway_handler is None else [name.lower(), gateway_handler.count, ["noscript"], 0, 0, 0]
 
 
-def _names() -> list[bytes]:
+def _command_names() -> list[bytes]:
     return sorted({name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_")})
 
 
 @handler(
-    "COMMAND", -1, dict.fromkeys([b"", b"COUNT", b"DOCS", b"GETKEYS", b"INFO", b"LIST"], Right.LOGIN), is_local=True
+    "COMMAND",
+    -1,
+    dict.fromkeys([b"", b"COUNT", b"DOCS", b"GETKEYS", b"INFO", b"LIST"], Permission.LOGIN),
+    is_local=True,
 )
 def command(connection: Connection, args: Command) -> bytes:
-    what, rest = args[1].upper() if len(args) > 1 else b"INFO", args[2:]
-    if what == b"COUNT" and not rest:
-        return connection.encode(len(_names()))
-    if what == b"LIST":
-        return connection.encode([name.lower() for name in _names()])
-    if what == b"DOCS":
+    subcommand, rest = args[1].upper() if len(args) > 1 else b"INFO", args[2:]
+    if subcommand == b"COUNT" and not rest:
+        return connection.encode(len(_command_names()))
+    if subcommand == b"LIST":
+        return connection.encode([name.lower() for name in _command_names()])
+    if subcommand == b"DOCS":
         return connection.encode({})
-    if what == b"INFO":
-        return connection.encode([_description(name.upper()) for name in (rest or _names())])
-    if what == b"GETKEYS" and rest:
-        found = COMMANDS.get(rest[0].upper())
-        if found is None or not found.takes(rest):
+    if subcommand == b"INFO":
+        return connection.encode([_describe_command(name.upper()) for name in (rest or _command_names())])
+    if subcommand == b"GETKEYS" and rest:
+        spec = COMMANDS.get(rest[0].upper())
+        if spec is None or not spec.takes(rest):
             raise CommandError("ERR Invalid command specified")
-        keys = found.keys.of(rest)
+        keys = spec.keys.of(rest)
         if not keys:
             raise CommandError("ERR The command has no key arguments")
         return connection.encode(keys)
-    raise wrong_count(f"command|{what.decode().lower()}")
+    raise wrong_count(f"command|{subcommand.decode().lower()}")
 
 
 # --- replication and persistence (handled by the cluster) -------------------------------------------------------------
 
 
-@handler("WAIT", 3, Right.LOGIN, is_local=True)
+@handler("WAIT", 3, Permission.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
     """Return the number of followers guaranteed to hold the client's writes, each of which has reached a majority."""
     return connection.encode(connection.backend.replicas)
 
 
-@handler("ROLE", 1, Right.LOGIN, is_local=True)
+@handler("ROLE", 1, Permission.LOGIN, is_local=True)
 def role(connection: Connection, args: Command) -> bytes:
     return connection.encode([b"master", 0, []])
 
 
-@handler("SAVE", 1, Right.REDIS)
-@handler("BGREWRITEAOF", 1, Right.REDIS, is_local=True)
+@handler("SAVE", 1, Permission.REDIS)
+@handler("BGREWRITEAOF", 1, Permission.REDIS, is_local=True)
 def save(connection: Connection, args: Command) -> bytes:
     return _OK
 
 
-@handler("BGSAVE", -1, Right.REDIS, is_local=True)
+@handler("BGSAVE", -1, Permission.REDIS, is_local=True)
 def bgsave(connection: Connection, args: Command) -> bytes:
     if [argument.upper() for argument in args[1:]] not in ([], [b"SCHEDULE"]):
         raise syntax_error()
     return b"+Background saving started\r\n"
 
 
-@handler("LASTSAVE", 1, Right.LOGIN, is_local=True)
+@handler("LASTSAVE", 1, Permission.LOGIN, is_local=True)
 def lastsave(connection: Connection, args: Command) -> bytes:
     return connection.encode(connection.backend.wall_s())
 
@@ -330,7 +339,7 @@ def lastsave(connection: Connection, args: Command) -> bytes:
 @handler(
     "SENTINEL",
     -2,
-    dict.fromkeys(b"GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS SLAVES".split(), Right.LOGIN),
+    dict.fromkeys(b"GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS SLAVES".split(), Permission.LOGIN),
     is_local=True,
 )
 def sentinel(connection: Connection, args: Command) -> bytes:
@@ -338,13 +347,13 @@ def sentinel(connection: Connection, args: Command) -> bytes:
 
     A client can then fail over by listing the active and standby gateways as its Sentinels.
     """
-    what = args[1].upper()
+    subcommand = args[1].upper()
     host, _, port = connection.local_address.rpartition(":")
     host = host.strip("[]")
-    if what == b"GET-MASTER-ADDR-BY-NAME" and len(args) == 3:
+    if subcommand == b"GET-MASTER-ADDR-BY-NAME" and len(args) == 3:
         return connection.encode([host.encode(), port.encode()])
     name = args[2] if len(args) > 2 else b"kvstore"
-    described = {
+    fields = {
         "name": name.decode(errors="replace"),
         "ip": host,
         "port": port,
@@ -354,11 +363,11 @@ def sentinel(connection: Connection, args: Command) -> bytes:
         "num-other-sentinels": "2",
         "quorum": "2",
     }
-    master = {key.encode(): value.encode() for key, value in described.items()}
-    if what == b"MASTERS" and len(args) == 2:
+    master = {key.encode(): value.encode() for key, value in fields.items()}
+    if subcommand == b"MASTERS" and len(args) == 2:
         return connection.encode([master])
-    if what == b"MASTER" and len(args) == 3:
+    if subcommand == b"MASTER" and len(args) == 3:
         return connection.encode(master)
-    if what in (b"SLAVES", b"REPLICAS", b"SENTINELS") and len(args) == 3:
+    if subcommand in (b"SLAVES", b"REPLICAS", b"SENTINELS") and len(args) == 3:
         return connection.encode([])
-    raise wrong_count(f"sentinel|{what.decode().lower()}")
+    raise wrong_count(f"sentinel|{subcommand.decode().lower()}")

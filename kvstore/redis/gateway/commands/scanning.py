@@ -7,47 +7,47 @@ from functools import partial
 from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.reply import error
 
 
-@handler("SCAN", -2, Right.KEYS)
-@handler("HSCAN", -3, Right.KEYS)
-@handler("SSCAN", -3, Right.KEYS)
-@handler("ZSCAN", -3, Right.KEYS)
+@handler("SCAN", -2, Permission.KEYS)
+@handler("HSCAN", -3, Permission.KEYS)
+@handler("SSCAN", -3, Permission.KEYS)
+@handler("ZSCAN", -3, Permission.KEYS)
 def scan(connection: Connection, args: Command) -> None:
-    cursors, place = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
+    cursors, cursor_index = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
     caller = connection.store.caller
-    args[place] = cursors.to_name(caller, args[place])
-    if not args[place]:
+    args[cursor_index] = cursors.to_name(caller, args[cursor_index])
+    if not args[cursor_index]:
         raise CommandError(UNKNOWN_CURSOR)
-    connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
+    connection.run(args, lambda reply, _: cursors.translate_reply(caller, reply), writes=False)
 
 
-@handler("FLUSHDB", -1, Right.KEYS)
-@handler("FLUSHALL", -1, Right.KEYS)
+@handler("FLUSHDB", -1, Permission.KEYS)
+@handler("FLUSHALL", -1, Permission.KEYS)
 def flush(connection: Connection, args: Command) -> None:
     if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()
     command = [b"_" + args[0].upper()]
 
-    def flushed(reply: bytes, _revision: int, *, is_first: bool = False) -> bytes | None:
+    def on_reply(reply: bytes, _revision: int, *, is_first: bool = False) -> bytes | None:
         if reply == b":0\r\n":
             return b"+OK\r\n"
         if reply == b":1\r\n":
             # A client that has timed out may already be writing new keys, which must not be deleted.
-            if connection.is_closing or connection.has_given_up:
+            if connection.is_closing or connection.has_timed_out:
                 return error("ERR partly done: some keys were deleted before the client closed its connection")
-            connection.has_run = True
-            connection.renew()
-            connection.run(command, flushed, writes=True)
+            connection.may_have_written = True
+            connection.reset_deadline()
+            connection.run(command, on_reply, writes=True)
             return None
         if is_first:
             return reply
-        why = decoded(reply[1:].rstrip())
-        return error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {why}")
+        reason = decoded(reply[1:].rstrip())
+        return error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {reason}")
 
-    connection.run(command, partial(flushed, is_first=True), writes=True)
+    connection.run(command, partial(on_reply, is_first=True), writes=True)

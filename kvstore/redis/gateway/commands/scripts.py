@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvstore.redis.gateway.cluster.store import NO_REVISION
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, keys_of
@@ -15,23 +15,23 @@ from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import error
 
 
-@handler("EVAL", -3, Right.REDIS)
-@handler("EVAL_RO", -3, Right.REDIS)
-@handler("EVALSHA", -3, Right.REDIS)
-@handler("EVALSHA_RO", -3, Right.REDIS)
+@handler("EVAL", -3, Permission.REDIS)
+@handler("EVAL_RO", -3, Permission.REDIS)
+@handler("EVALSHA", -3, Permission.REDIS)
+@handler("EVALSHA_RO", -3, Permission.REDIS)
 def run_script(connection: Connection, args: Command) -> bytes | None:
     keys, texts = keys_of(args), connection.backend.texts
     if (command := texts.with_known_text(args)) is not None:
         run_code(connection, command, keys)
         return None
 
-    async def find() -> None:
+    async def fetch_and_run() -> None:
         (command,) = await with_texts(texts, [args])
         if command == args:
             raise CommandError(NO_SCRIPT)
         run_code(connection, command, keys)
 
-    connection.work(find())
+    connection.run_async(fetch_and_run())
     return None
 
 
@@ -58,20 +58,20 @@ class _Pipeline:
         self._connection = connection
         self.parts: list[Part] = []
 
-    def join(self, most: int) -> None:
-        self.parts += self._connection.join(most, self._part_of)
+    def join(self, limit: int) -> None:
+        self.parts += self._connection.join(limit, self._to_part)
 
-    def put_back(self) -> None:
-        self._connection.put_back()
+    def unbatch(self) -> None:
+        self._connection.unbatch()
         self.parts = []
 
     def on_reply(self, reply: bytes, revision: int) -> None:
         if revision == NO_REVISION:  # repeat the error for every script
-            self._connection.send_reply(self._connection.told(reply) * (1 + len(self.parts)))
+            self._connection.send_reply(self._connection.client_error(reply) * (1 + len(self.parts)))
         else:
-            self._connection.reply_at(reply, revision)
+            self._connection.send_store_reply(reply, revision)
 
-    def _part_of(self, args: Command) -> Part | None:
+    def _to_part(self, args: Command) -> Part | None:
         """Convert a command to a `Part`, or return None if it cannot join the batch."""
         connection = self._connection
         if args[0].upper() not in RUN_LUA:
@@ -84,31 +84,31 @@ class _Pipeline:
         return None if command is None else Part(connection.database, connection.protocol, [command], keys)
 
 
-@handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Right.REDIS))
+@handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Permission.REDIS))
 def script(connection: Connection, args: Command) -> bytes | None:
-    texts, what = connection.backend.texts, args[1].upper()
+    texts, subcommand = connection.backend.texts, args[1].upper()
 
     async def load() -> bytes:
-        await connection.backend.runner_of(connection.store).check(args[2], connection.until, is_library=False)
+        await connection.backend.runner_for(connection.store).check(args[2], connection.until, is_library=False)
         return connection.encode(await texts.load(args[2]))
 
-    async def exist() -> bytes:
+    async def exists() -> bytes:
         return connection.encode([int(await texts.find(sha) is not None) for sha in args[2:]])
 
     async def flush() -> bytes:
         await texts.forget_all(connection.store.client)
         return connection.encode("OK")
 
-    if what == b"LOAD" and len(args) == 3:
-        connection.work(load())
-    elif what == b"EXISTS" and len(args) > 2:
-        connection.work(exist())
-    elif what == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
-        connection.work(flush())
-    elif what == b"KILL" and len(args) == 2:
+    if subcommand == b"LOAD" and len(args) == 3:
+        connection.run_async(load())
+    elif subcommand == b"EXISTS" and len(args) > 2:
+        connection.run_async(exists())
+    elif subcommand == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
+        connection.run_async(flush())
+    elif subcommand == b"KILL" and len(args) == 2:
         return error("NOTBUSY No scripts in execution right now.")
-    elif what == b"FLUSH":
+    elif subcommand == b"FLUSH":
         raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     else:
-        raise wrong_count(f"script|{what.decode().lower()}")
+        raise wrong_count(f"script|{subcommand.decode().lower()}")
     return None

@@ -11,10 +11,10 @@ from contextlib import suppress
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.cluster.store import NO_REVISION, refusal
-from kvstore.redis.gateway.commands.information import info_text, read_counts
+from kvstore.redis.gateway.cluster.store import NO_REVISION, rejection_reply
+from kvstore.redis.gateway.commands.information import refresh_counts, render_info
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, Transaction, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
@@ -28,7 +28,7 @@ from kvstore.redis.protocol.reply import NO_LIST, error
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024
 
 
-@handler("MULTI", 1, Right.LOGIN)
+@handler("MULTI", 1, Permission.LOGIN)
 def multi(connection: Connection, args: Command) -> bytes:
     if connection.transaction is not None:
         raise CommandError("ERR MULTI calls can not be nested")
@@ -36,32 +36,32 @@ def multi(connection: Connection, args: Command) -> bytes:
     return b"+OK\r\n"
 
 
-def _leave(connection: Connection) -> None:
+def _end_transaction(connection: Connection) -> None:
     connection.transaction = None
     connection.watched.clear()
 
 
-@handler("DISCARD", 1, Right.LOGIN)
+@handler("DISCARD", 1, Permission.LOGIN)
 def discard(connection: Connection, args: Command) -> bytes:
     if connection.transaction is None:
         raise CommandError("ERR DISCARD without MULTI")
-    _leave(connection)
+    _end_transaction(connection)
     return b"+OK\r\n"
 
 
-@handler("UNWATCH", 1, Right.LOGIN, is_local=True)
+@handler("UNWATCH", 1, Permission.LOGIN, is_local=True)
 def unwatch(connection: Connection, args: Command) -> bytes:
     connection.watched.clear()
     return b"+OK\r\n"
 
 
-@handler("WATCH", -2, Right.KEYS)
+@handler("WATCH", -2, Permission.KEYS)
 def watch(connection: Connection, args: Command) -> bytes | None:
     if connection.transaction is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     database = connection.database
 
-    def noted(reply: bytes, at_revision: int) -> bytes:
+    def on_reply(reply: bytes, at_revision: int) -> bytes:
         if reply[:1] != b"*":
             return reply
         revisions = [int(part[1:]) for part in split(reply[reply.index(b"\n") + 1 :])]
@@ -75,23 +75,25 @@ def watch(connection: Connection, args: Command) -> bytes | None:
             connection.watched.setdefault((database, key), WatchedKey(database, key, revision or -at_revision))
         return b"+OK\r\n"
 
-    connection.run([b"_REVISIONS", *args[1:]], noted, writes=False)
+    connection.run([b"_REVISIONS", *args[1:]], on_reply, writes=False)
     return None
 
 
-@handler("EXEC", -1, Right.KEYS)
+@handler("EXEC", -1, Permission.KEYS)
 def execute(connection: Connection, args: Command) -> bytes | None:
     transaction, watched = connection.transaction, tuple(connection.watched.values())
     if len(args) > 1:
-        _leave(connection)
+        _end_transaction(connection)
         raise CommandError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
     if transaction is None:
         raise CommandError("ERR EXEC without MULTI")
-    _leave(connection)
-    if transaction.is_broken:
+    _end_transaction(connection)
+    if transaction.has_errors:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     connection.running_bytes += transaction.size_bytes
-    return connection.run_with(transaction.rights, _Execution(connection, transaction.commands, watched).begin)
+    return connection.run_if_permitted(
+        transaction.permissions, _Execution(connection, transaction.commands, watched).start
+    )
 
 
 class _Execution:
@@ -102,17 +104,17 @@ class _Execution:
         self._commands = commands
         self._watched = watched
         # Local commands run in the gateway after the store has run the rest.
-        self._stored = [args for args in commands if not _is_local(args)]
+        self._store_commands = [args for args in commands if not _is_local(args)]
 
-    def begin(self) -> None:
-        connection, stored = self._connection, self._stored
-        names = {args[0].upper() for args in stored}
+    def start(self) -> None:
+        connection, commands = self._connection, self._store_commands
+        names = {args[0].upper() for args in commands}
         if names & RUN_LUA or names & WITH_CURSOR.keys():
             self._run_in_sandbox()
             return
         writes = any(COMMANDS[name].writes for name in names)
-        block = Block(connection.database, connection.protocol, tuple(map(tuple, stored)), self._watched)
-        size_bytes = sum([len(argument) for args in stored for argument in args])
+        block = Block(connection.database, connection.protocol, tuple(map(tuple, commands)), self._watched)
+        size_bytes = sum([len(argument) for args in commands for argument in args])
         connection.store.run(block, self._on_reply, writes=writes, size_bytes=size_bytes, until=connection.until)
 
     def _run_in_sandbox(self) -> None:
@@ -120,9 +122,9 @@ class _Execution:
         connection = self._connection
 
         async def run() -> None:
-            commands = await with_texts(connection.backend.texts, self._stored)
+            commands = await with_texts(connection.backend.texts, self._store_commands)
             keys: list[bytes] = []
-            for args in self._stored:
+            for args in self._store_commands:
                 name = args[0].upper()
                 keys += keys_of(args) if name in RUN_LUA else COMMANDS[name].keys.of(args)
             until = connection.until
@@ -131,17 +133,19 @@ class _Execution:
             )
             connection.run_in_sandbox(script_run)
 
-        connection.work(run())
+        connection.run_async(run())
 
     def _on_reply(self, reply: bytes, revision: int) -> None:
         connection = self._connection
 
-        async def after_counts() -> None:
-            await read_counts(connection)
+        async def refresh_and_finish() -> None:
+            await refresh_counts(connection)
             self._finish(reply, revision)
 
-        if len(self._stored) != len(self._commands) and any(args[0].upper() == b"INFO" for args in self._commands):
-            connection.work(after_counts())
+        if len(self._store_commands) != len(self._commands) and any(
+            args[0].upper() == b"INFO" for args in self._commands
+        ):
+            connection.run_async(refresh_and_finish())
         else:
             self._finish(reply, revision)
 
@@ -153,12 +157,12 @@ class _Execution:
             self._run_in_sandbox()
             return
         elif block_reply[:1].isalpha():
-            reply = refusal(block_reply)
+            reply = rejection_reply(block_reply)
         elif revision == NO_REVISION:
-            reply = connection.told(block_reply)
+            reply = connection.client_error(block_reply)
         else:
-            if len(self._stored) != len(self._commands):
-                block_reply = self._with_local(split(block_reply))
+            if len(self._store_commands) != len(self._commands):
+                block_reply = self._merge_local_replies(split(block_reply))
             connection.statistics.count_errors(self._commands, block_reply)
             reply = b"*%d\r\n%b" % (len(self._commands), block_reply)
             for args in self._commands:
@@ -167,9 +171,9 @@ class _Execution:
                         connection.select(args[1])
         connection.send_reply(reply)
 
-    def _with_local(self, stored: list[bytes]) -> bytes:
+    def _merge_local_replies(self, store_replies: list[bytes]) -> bytes:
         """Run the local commands and merge their replies with the store's, in command order."""
-        replies, rest, local_bytes = [], iter(stored), 0
+        replies, rest, local_bytes = [], iter(store_replies), 0
         for args in self._commands:
             if not _is_local(args):
                 replies.append(next(rest))
@@ -177,11 +181,11 @@ class _Execution:
                 replies.append(error("ERR not run: the preceding replies are too large"))
             else:
                 name = args[0].upper()
-                replies.append((info_text if name == b"INFO" else HANDLERS[name])(self._connection, args) or b"")
+                replies.append((render_info if name == b"INFO" else HANDLERS[name])(self._connection, args) or b"")
                 local_bytes += len(replies[-1])
         return b"".join(replies)
 
 
 def _is_local(args: Command) -> bool:
-    found = HANDLERS.get(args[0].upper())
-    return found is not None and found.is_local
+    command_handler = HANDLERS.get(args[0].upper())
+    return command_handler is not None and command_handler.is_local

@@ -25,9 +25,9 @@ from kvstore.shares import ADMINS, TimeShares, Usage
 
 # Limit on cached cluster clients, each of which holds a few connections.
 _STORES_MAX = 1_000
-LOG_IN_S = 4.0
+LOGIN_TIMEOUT_S = 4.0
 # Limit on concurrent login attempts, each of which needs its own cluster client.
-_LOG_INS_MAX = 128
+_LOGINS_MAX = 128
 
 Connect = Callable[["Credentials | None"], Client]
 """A factory for cluster clients that authenticate with the given access key."""
@@ -37,30 +37,30 @@ class Backend:
     """Shared gateway state. `replicas` is the number of followers guaranteed to hold a committed write."""
 
     def __init__(
-        self, connect: Connect, own: Credentials | None, sandboxes: Sandboxes, in_use: Callable[[], set[Store]]
+        self, connect: Connect, credentials: Credentials | None, sandboxes: Sandboxes, in_use: Callable[[], set[Store]]
     ) -> None:
         """`credentials` is the gateway's own access key. `in_use` returns the stores that have connections."""
         self._connect = connect
         self._in_use = in_use
         self.sandboxes = sandboxes
-        self.chance = random.Random()  # noqa: S311  # for jitter, cursors and random member selection
+        self.rng = random.Random()  # noqa: S311  # for jitter, cursors and random member selection
         self.time = TimeShares(self.now, lambda *timer: asyncio.get_running_loop().call_later(*timer))
-        client = connect(own)
-        self.own = Store(client, REDIS_ROOT, self.chance)
-        self.has_key = own is not None
+        client = connect(credentials)
+        self.own = Store(client, REDIS_ROOT, self.rng)
+        self.has_key = credentials is not None
         self._stores: dict[Credentials, Store] = {}
         self._runners: dict[Store, Runner] = {}
         self._waits: dict[Store, Watches] = {}
         self.cursors = Cursors(self.random_number)
-        self._logging_in: dict[Credentials, asyncio.Task[Store]] = {}
-        self._log_ins = Usage()  # by address
+        self._pending_logins: dict[Credentials, asyncio.Task[Store]] = {}
+        self._login_usage = Usage()  # by address
         self._tasks: set[asyncio.Task[None]] = set()
         self.channels = Channels(self.time)
         self.libraries = Libraries(client, REDIS_ROOT)
         self.texts = Texts(client, REDIS_ROOT)
         self.address = ""
         self.replicas = 0
-        self.run_id = f"{self.chance.getrandbits(160):040x}"
+        self.run_id = f"{self.rng.getrandbits(160):040x}"
         self.started_at = self.now()
 
     @staticmethod
@@ -73,16 +73,16 @@ class Backend:
 
     def random_number(self) -> int:
         """Return a random positive integer that is unlikely to collide, and is exact in Lua and JavaScript."""
-        return self.chance.getrandbits(52) + 1
+        return self.rng.getrandbits(52) + 1
 
-    def begin(self, work: Coroutine[object, object, None]) -> None:
+    def spawn(self, coroutine: Coroutine[object, object, None]) -> None:
         """Run a coroutine in the background."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in (*self._tasks, *self._logging_in.values()):
+        for task in (*self._tasks, *self._pending_logins.values()):
             task.cancel()
         for runner in self._runners.values():
             runner.stop()
@@ -96,33 +96,33 @@ class Backend:
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
-            await store.client.status(timeout=LOG_IN_S)  # raises if the access key has since been revoked
+            await store.client.status(timeout=LOGIN_TIMEOUT_S)  # raises if the access key has since been revoked
             return store
-        if credentials not in self._logging_in:
-            if not self._log_ins.allows(_LOG_INS_MAX, host):
+        if credentials not in self._pending_logins:
+            if not self._login_usage.allows(_LOGINS_MAX, host):
                 raise GatewayBusy("too many concurrent logins from this address; open fewer connections at a time")
-            self._log_ins.add(host)
-            self._logging_in[credentials] = asyncio.get_running_loop().create_task(self._log_in(credentials, host))
-        return await self._logging_in[credentials]
+            self._login_usage.add(host)
+            self._pending_logins[credentials] = asyncio.get_running_loop().create_task(self._log_in(credentials, host))
+        return await self._pending_logins[credentials]
 
     async def _log_in(self, credentials: Credentials, host: str) -> Store:
         try:
             client = self._connect(credentials)
             try:
-                status = await client.status(timeout=LOG_IN_S)
+                status = await client.status(timeout=LOGIN_TIMEOUT_S)
             except BaseException:
                 await client.close()
                 raise
             if len(self._stores) >= _STORES_MAX:
-                self._forget_store()
+                self._evict_store()
             caller = ADMINS if status.node_id else credentials.name  # only admin keys can see node IDs
-            self._stores[credentials] = Store(client, REDIS_ROOT, self.chance, caller, credentials.name)
+            self._stores[credentials] = Store(client, REDIS_ROOT, self.rng, caller, credentials.name)
             return self._stores[credentials]
         finally:
-            del self._logging_in[credentials]
-            self._log_ins.add(host, -1)
+            del self._pending_logins[credentials]
+            self._login_usage.add(host, -1)
 
-    def _forget_store(self) -> None:
+    def _evict_store(self) -> None:
         """Close the oldest unused cluster client."""
         used = self._in_use()
         for credentials, store in self._stores.items():
@@ -130,15 +130,15 @@ class Backend:
                 del self._stores[credentials]
                 self._runners.pop(store, None)
                 self._waits.pop(store, None)
-                self.begin(store.client.close())
+                self.spawn(store.client.close())
                 return
 
-    def runner_of(self, store: Store) -> Runner:
+    def runner_for(self, store: Store) -> Runner:
         if store not in self._runners:
             self._runners[store] = Runner(store, self.sandboxes, self.cursors, self.libraries, self.time)
         return self._runners[store]
 
-    def waits_of(self, store: Store) -> Watches:
+    def watches_for(self, store: Store) -> Watches:
         if store not in self._waits:
             self._waits[store] = Watches(store)
         return self._waits[store]

@@ -35,7 +35,7 @@ from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS, helpful
 from kvstore.redis.commands.keys import database_number
-from kvstore.redis.gateway.cluster.pages import Pages, has_pages
+from kvstore.redis.gateway.cluster.pages import PagedReader, can_paginate
 from kvstore.redis.gateway.cluster.store import (
     INTERNAL_ERROR,
     LOADING,
@@ -44,19 +44,19 @@ from kvstore.redis.gateway.cluster.store import (
     NOAUTH,
     NOT_RUN,
     TIMEOUT_S,
-    Late,
+    OnLateReply,
     OnReply,
     Store,
     error_reply,
     loading,
-    refusal,
+    rejection_reply,
 )
-from kvstore.redis.gateway.cluster.timing import charged, wait_for_time
+from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
 from kvstore.redis.gateway.connections.backend import Backend
-from kvstore.redis.gateway.connections.rights import Right, check, is_granted
+from kvstore.redis.gateway.connections.rights import Permission, check_permission, is_granted
 from kvstore.redis.gateway.connections.statistics import Statistics
-from kvstore.redis.gateway.resp.replies import Unwanted
-from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, Oversized, Requests, size_of
+from kvstore.redis.gateway.resp.replies import MutedBuffer
+from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, Oversized, RequestParser, size_of
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import keys_of
 from kvstore.redis.gateway.scripts.texts import RUN_LUA
@@ -81,24 +81,24 @@ UNREAD_BYTES_MAX = 32 * 1024 * 1024
 MEMORY_BYTES_MAX = 1024 * 1024 * 1024
 # Memory pool for unauthenticated connections. Commands may be pipelined behind AUTH, and one read returns up to 256
 # KiB.
-STRANGERS_BYTES_MAX = 32 * 1024 * 1024
-_STRANGER_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
+ANONYMOUS_BYTES_MAX = 32 * 1024 * 1024
+_ANONYMOUS_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Available to every connection even when its pool is exhausted. Enough for authentication and most commands.
-_GRANTED_BYTES = 4 * 1024
+_GUARANTEED_BYTES = 4 * 1024
 # Yield to other clients after this much work or time. Each non-plain command and each KiB of reply is one unit of work.
-_AT_ONCE_MAX, _AT_ONCE_S = 256, 0.005
+_SLICE_WORK_MAX, _SLICE_S = 256, 0.005
 # Limits per block, so that a long pipeline does not delay other clients.
-_TOGETHER_MAX = 256
-_TOGETHER_BYTES_MAX = 256 * 1024
+_BATCH_COMMANDS_MAX = 256
+_BATCH_BYTES_MAX = 256 * 1024
 # A client that closes this long after it last sent data is assumed to have timed out. Few use a shorter timeout.
-_GIVES_UP_S = 0.9
+_CLIENT_TIMEOUT_S = 0.9
 # A local command runs within one event loop iteration, and each argument may add to the reply.
 _LOCAL_ARGUMENTS_MAX = 10_000
 # Memory needed by the largest transaction that the store accepts.
 _TRANSACTION_BYTES_MAX = BLOCK_BYTES_MAX + OVERHEAD_BYTES * (BLOCK_ARGUMENTS_MAX + BLOCK_COMMANDS_MAX)
 
 
-Handle = Callable[["Connection", Command], "bytes | None"]
+HandlerFunction = Callable[["Connection", Command], "bytes | None"]
 """Handles a command. Returns the reply, or None if it will call `Connection.send_reply` later."""
 
 
@@ -111,50 +111,50 @@ class Handler(Struct, frozen=True):
     - `advice`: a hint appended to the error for an unknown subcommand.
     """
 
-    handle: Handle
+    handle: HandlerFunction
     count: int
-    needs: Right | Mapping[bytes, Right]
+    needs: Permission | Mapping[bytes, Permission]
     is_local: bool
     advice: str
 
     def __call__(self, connection: Connection, args: Command) -> bytes | None:
         """Run a validated and authorised command. A `CommandError` becomes an error reply."""
         try:
-            if not isinstance(self.needs, Right) and len(args) == 2 and args[1].upper() == b"HELP":
+            if not isinstance(self.needs, Permission) and len(args) == 2 and args[1].upper() == b"HELP":
                 names = sorted(name.decode() for name in self.needs if name)
                 return connection.encode(helpful(args[0].decode().upper(), names))
             return self.handle(connection, args)
-        except CommandError as wrong:
-            return error(wrong.text)
+        except CommandError as failure:
+            return error(failure.text)
 
-    def check(self, args: Command) -> Right:
+    def check(self, args: Command) -> Permission:
         """Return the permission that a call requires. Raises `CommandError` for a bad subcommand or argument count."""
         if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
             raise wrong_count(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
             raise CommandError(f"ERR this command is limited to {_LOCAL_ARGUMENTS_MAX} arguments; send fewer at a time")
-        if isinstance(self.needs, Right):
+        if isinstance(self.needs, Permission):
             return self.needs
-        what = args[1][:128] if len(args) > 1 else b""
-        if (right := self.needs.get(what.upper())) is not None:
-            return right
-        if what.upper() != b"HELP":
+        subcommand = args[1][:128] if len(args) > 1 else b""
+        if (permission := self.needs.get(subcommand.upper())) is not None:
+            return permission
+        if subcommand.upper() != b"HELP":
             advice = self.advice or f"Try {args[0].decode().upper()} HELP."
-            raise CommandError(f"ERR unknown subcommand '{what.decode(errors='replace')}'. {advice}")
+            raise CommandError(f"ERR unknown subcommand '{subcommand.decode(errors='replace')}'. {advice}")
         if len(args) > 2:
             raise wrong_count(f"{args[0].decode()}|help")
-        return Right.LOGIN
+        return Permission.LOGIN
 
 
 HANDLERS: dict[bytes, Handler] = {}
 
 
 def handler(
-    name: str, count: int, needs: Right | Mapping[bytes, Right], *, is_local: bool = False, advice: str = ""
-) -> Callable[[Handle], Handle]:
+    name: str, count: int, needs: Permission | Mapping[bytes, Permission], *, is_local: bool = False, advice: str = ""
+) -> Callable[[HandlerFunction], HandlerFunction]:
     """Register the decorated function as a command handler."""
 
-    def register(handle: Handle) -> Handle:
+    def register(handle: HandlerFunction) -> HandlerFunction:
         HANDLERS[name.encode()] = Handler(handle, count, needs, is_local, advice)
         return handle
 
@@ -168,10 +168,10 @@ class Transaction:
     """
 
     def __init__(self) -> None:
-        self.rights: dict[Right, None] = {}
+        self.permissions: dict[Permission, None] = {}
         self.commands: list[Command] = []
         self.size_bytes = 0
-        self.is_broken = False
+        self.has_errors = False
 
     def add(self, args: Command) -> bytes:
         """Queue a command and return the reply."""
@@ -183,16 +183,16 @@ class Transaction:
                 raise CommandError(TOO_LARGE)
             if name in RUN_LUA:
                 keys_of(args)
-                self.rights[HANDLERS[name].check(args)] = None
+                self.permissions[HANDLERS[name].check(args)] = None
             elif name in HANDLERS and HANDLERS[name].is_local:
-                self.rights[HANDLERS[name].check(args)] = None
+                self.permissions[HANDLERS[name].check(args)] = None
             elif name in HANDLERS and name not in COMMANDS:
                 raise CommandError("ERR Command not allowed inside a transaction")
             else:
                 find_public(args)
-        except CommandError as wrong:
-            self.is_broken = True
-            return error(wrong.text)
+        except CommandError as failure:
+            self.has_errors = True
+            return error(failure.text)
         self.commands.append(args)
         self.size_bytes += size_of(args)
         return b"+QUEUED\r\n"
@@ -220,44 +220,44 @@ class Connection(asyncio.Protocol):
         self.channels: set[bytes] = set()
         self.patterns: set[bytes] = set()
         self.may_subscribe_until = 0.0
-        self.later: list[bytes] | None = None
+        self.deferred_messages: list[bytes] | None = None
         """Messages held back until after the next reply, or None to send them immediately."""
         self.cancel_wait: Callable[[str], object] | None = None
         """Cancels the current blocking command. The reason is "timeout", "error", or empty on disconnect."""
         self.peer = self.host = ""
         self.local_address = ""
-        self.opened_at = self.used_at = self.backend.now()
+        self.opened_at = self.last_active_at = self.backend.now()
         self.last_command = b""
-        self.statistics = connections.statistics_of("")
+        self.statistics = connections.statistics_for("")
         self._running: Sequence[Command] = ()
-        self._singles = 0  # commands that must run individually, including the current one
-        self.began_at = 0.0
+        self._unbatched_count = 0  # commands that must run individually, including the current one
+        self.started_at = 0.0
         """When the current commands started (`Backend.now`), excluding time spent blocked on a key."""
         self.is_busy = False
         self.until = 0.0
         """The deadline for the next reply, in event loop time."""
-        self.has_run = False
+        self.may_have_written = False
         """Whether any command on this connection may have modified data."""
         self._may_write = False  # applies to the current commands
-        self._is_refused = False  # after `LOADING`, the client retries everything
+        self._sent_loading = False  # after `LOADING`, the client retries everything
         self.running_bytes = self.watched_bytes = self.subscribed_bytes = 0
         """Memory used by the current commands, watched keys and subscriptions."""
         self._queued_bytes = self._counted_bytes = 0
-        self._has_place = False
+        self._has_slot = False
         self.is_closing = False
         """True if no further command will run."""
         self._is_ending = self._is_released = False
         self._plain: dict[bytes, bool] = {}  # empty until authenticated
-        self._requests = Requests()
+        self._parser = RequestParser()
         self._queue: deque[Command] = deque()
         self._out: list[bytes] = []
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
-        self._reads = True
-        self._feed_due = False
-        self.has_sent_all = False
+        self._is_reading = True
+        self._is_feed_scheduled = False
+        self.at_eof = False
         """Whether the client has closed or half-closed the connection. TCP does not distinguish the two."""
-        self.has_given_up = False
+        self.has_timed_out = False
         """Whether the client appears to have closed after a timeout, in which case it may resend its commands."""
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
@@ -270,9 +270,9 @@ class Connection(asyncio.Protocol):
             f"{address[0]}:{address[1]}" if address else "" for address in (peer, transport.get_extra_info("sockname"))
         )
         self.host = self.peer.rpartition(":")[0]
-        why_not = self.connections.opened(self)
-        if why_not:
-            self._write(error(why_not))
+        rejection = self.connections.register(self)
+        if rejection:
+            self._write(error(rejection))
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -288,33 +288,33 @@ class Connection(asyncio.Protocol):
         self.eof_received()
 
     def data_received(self, data: bytes) -> None:
-        is_idle, began = not self.is_busy and not self._queue, self._time.now()
+        is_idle, started_at = not self.is_busy and not self._queue, self._time.now()
         self._receive(data)
         if is_idle and not self.is_closing:
-            self._advance(began)
+            self._process_queue(started_at)
         else:
-            self._time.charge_step(self._account, began)
+            self._time.charge_step(self._account, started_at)
         # Keep reading after a throttled client's first commands, in case it closes before its BLPOP starts.
-        may_wait = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
-        self._update_reading(is_held=bool(may_wait) and self._time.waits(self._account, self._update_reading))
+        may_throttle = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
+        self._update_reading(is_throttled=bool(may_throttle) and self._time.waits(self._account, self._update_reading))
 
     def _receive(self, data: bytes) -> None:
         if self.is_closing or self._is_ending:
             return
         self.statistics.received_bytes += len(data)
-        commands = self._requests.feed(data)
+        commands = self._parser.feed(data)
         self._queue.extend(commands)
         self._queued_bytes += sum(map(size_of, commands))
         if data:
-            self.used_at = self.backend.now()
+            self.last_active_at = self.backend.now()
 
     def eof_received(self) -> bool:
         """Keep the transport open for queued commands, since tools such as `nc` half-close after sending."""
-        if not self.has_sent_all:
-            self.has_sent_all = True
-            self.has_given_up = self._reads and self.backend.now() - self.used_at > _GIVES_UP_S
+        if not self.at_eof:
+            self.at_eof = True
+            self.has_timed_out = self._is_reading and self.backend.now() - self.last_active_at > _CLIENT_TIMEOUT_S
         if not self.is_closing:
-            self._advance()
+            self._process_queue()
             self._update_reading()
         return True
 
@@ -325,7 +325,7 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_paused = False
         if self._queue and not self.is_busy:
-            self._advance()
+            self._process_queue()
         self._update_reading()
 
     # --- handler interface --------------------------------------------------------------------------------------------
@@ -336,7 +336,7 @@ class Connection(asyncio.Protocol):
         return self._store
 
     @property
-    def is_admitted(self) -> bool:
+    def is_authenticated(self) -> bool:
         return self._store is not None
 
     def admit(self, store: Store, user: str) -> None:
@@ -344,45 +344,50 @@ class Connection(asyncio.Protocol):
         self._leave_pools()
         self._store = store
         if not self._is_released:
-            self._has_place = True
-            self.connections.places.add(store.caller)
+            self._has_slot = True
+            self.connections.slots.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_of(LOCAL if store is self.backend.own else user)
-        self.statistics.log_ins += 1
+        self.statistics = self.connections.statistics_for(LOCAL if store is self.backend.own else user)
+        self.statistics.logins += 1
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain
 
     def send_reply(self, reply: bytes) -> None:
         """Send a handler's asynchronous reply and resume processing the queue."""
         self.is_busy = False
-        self._count(reply)
+        self._record_statistics(reply)
         if self.is_closing:
             return
-        self.note(reply)
+        self.track_writes(reply)
         self._out.append(reply)
-        self._advance()
+        self._process_queue()
         self._update_reading()
 
-    def reply_at(self, reply: bytes, revision: int) -> None:
+    def send_store_reply(self, reply: bytes, revision: int) -> None:
         """Forward a reply from the store, translating its errors."""
         if revision == NO_REVISION:
-            reply = self.told(reply)
-        self.send_reply(refusal(reply) if reply[:1].isalpha() else reply)
+            reply = self.client_error(reply)
+        self.send_reply(rejection_reply(reply) if reply[:1].isalpha() else reply)
 
     def push(self, message: bytes) -> None:
         """Send an out-of-band message."""
-        if self.later is not None:
-            self.later.append(message)
+        if self.deferred_messages is not None:
+            self.deferred_messages.append(message)
             self.running_bytes += len(message)
         elif not self.is_closing:
             self._send_replies()
             self._write(message)
             if self._unread_bytes > UNREAD_BYTES_MAX:
                 self.abort()
-        self._count_memory()
+        self._update_memory_usage()
 
     def run(
-        self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool, on_late: Late | None = None
+        self,
+        args: Command,
+        callback: Callable[[bytes, int], bytes | None],
+        *,
+        writes: bool,
+        on_late: OnLateReply | None = None,
     ) -> None:
         """Run one command on the store.
 
@@ -390,27 +395,27 @@ class Connection(asyncio.Protocol):
         """
 
         def on_reply(reply: bytes, revision: int) -> None:
-            final = then(reply, revision)
-            if final is not None:
-                self.send_reply(final)
+            client_reply = callback(reply, revision)
+            if client_reply is not None:
+                self.send_reply(client_reply)
 
         self.submit([args], on_reply, writes=writes, size_bytes=sum(map(len, args)), on_late=on_late)
 
     def run_in_sandbox(self, script_run: ScriptRun) -> None:
         """Run commands that need more than one request to the store."""
-        self.backend.runner_of(self.store).run(script_run)
+        self.backend.runner_for(self.store).run(script_run)
 
-    def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
+    def join(self, limit: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
         """Batch up to `limit` queued commands with the current one, and return the result of `prepare` for each.
 
         Stops at the first command for which `prepare` returns None. The next reply must cover the whole batch.
         """
         queue, commands, prepared = self._queue, list(self._running), list[_T]()
-        while queue and len(prepared) < most and self.running_bytes < _TOGETHER_BYTES_MAX and not self._singles:
-            one = prepare(queue[0])
-            if one is None:
+        while queue and len(prepared) < limit and self.running_bytes < _BATCH_BYTES_MAX and not self._unbatched_count:
+            item = prepare(queue[0])
+            if item is None:
                 break
-            prepared.append(one)
+            prepared.append(item)
             commands.append(args := queue.popleft())
             self._queued_bytes -= size_of(args)
             self.running_bytes += size_of(args)
@@ -418,7 +423,7 @@ class Connection(asyncio.Protocol):
         self._running = commands
         return prepared
 
-    def put_back(self) -> None:
+    def unbatch(self) -> None:
         """Undo `extend_batch`, requeueing the commands to run individually."""
         self._running, joined = self._running[:1], self._running[1:]
         if joined and not (self.is_closing or self._is_ending):
@@ -426,41 +431,41 @@ class Connection(asyncio.Protocol):
             size_bytes = sum(map(size_of, joined))
             self._queued_bytes += size_bytes
             self.running_bytes -= size_bytes
-            self._singles = len(joined) + 1
+            self._unbatched_count = len(joined) + 1
 
-    def work(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
+    def run_async(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
         """Run a coroutine and send its result as the reply. A result of None means that the reply is sent elsewhere."""
 
         async def run() -> None:
             try:
-                reply = await charged(self._time, self._account, coroutine)
-            except CommandError as wrong:
-                reply = self.told(error(wrong.text))
+                reply = await run_metered(self._time, self._account, coroutine)
+            except CommandError as exc:
+                reply = self.client_error(error(exc.text))
             except KvError as failure:
-                reply = self.told(error_reply(failure))
+                reply = self.client_error(error_reply(failure))
             except Exception:
                 _log.exception("unexpected error in command %r", self.last_command)
                 reply = INTERNAL_ERROR
             if reply is not None:
                 self.send_reply(reply)
 
-        self.backend.begin(run())
+        self.backend.spawn(run())
 
-    def run_with(self, rights: Collection[Right], run: Callable[[], bytes | None]) -> bytes | None:
+    def run_if_permitted(self, permissions: Collection[Permission], run: Callable[[], bytes | None]) -> bytes | None:
         """Call `run` if the client holds all `permissions`. Return the reply, or None if it will be sent later."""
-        if all(is_granted(right, self.store) for right in rights):
+        if all(is_granted(permission, self.store) for permission in permissions):
             return run()
 
-        async def checked() -> bytes | None:
-            for right in rights:
-                await check(right, self.store, self.until)
-            await wait_for_time(self._time, self._account)  # many connections may finish their checks together
+        async def check_and_run() -> bytes | None:
+            for permission in permissions:
+                await check_permission(permission, self.store, self.until)
+            await wait_for_turn(self._time, self._account)  # many connections may finish their checks together
             return b"" if self.is_closing else run()
 
-        self.work(checked())
+        self.run_async(check_and_run())
         return None
 
-    def told(self, failure: bytes) -> bytes:
+    def client_error(self, failure: bytes) -> bytes:
         """Adapt a store error so that the client's automatic retry cannot duplicate a write.
 
         After `LOADING`, clients resend their whole pipeline. The gateway cannot see pipeline boundaries, because the
@@ -473,28 +478,30 @@ class Connection(asyncio.Protocol):
         Clients also retry after `NOAUTH`, by which time the store may accept the access key again. `NOAUTH` is
         therefore sent only if the client has written nothing and its own access key is missing or invalid.
         """
-        if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.backend.own and self.backend.has_key)):
+        if failure.startswith(NOAUTH) and (
+            self.may_have_written or (self._store is self.backend.own and self.backend.has_key)
+        ):
             failure = loading("the store rejected this connection's access key [unauthenticated]")
-        if self.has_sent_all and failure.startswith((LOADING, NOT_RUN)):
+        if self.at_eof and failure.startswith((LOADING, NOT_RUN)):
             self.connections.warn(f"commands from closed connection {self.peer} did not run: {failure[1:-2]!r}")
         if not failure.startswith(LOADING):
-            return _AFTER_LOADING if self._is_refused and failure.startswith(NOT_RUN) else failure
-        if self.has_run:
+            return _AFTER_LOADING if self._sent_loading and failure.startswith(NOT_RUN) else failure
+        if self.may_have_written:
             return NOT_RUN + failure.removeprefix(LOADING)
-        self._is_refused, self.until = True, 0.0
+        self._sent_loading, self.until = True, 0.0
         return failure
 
-    def note(self, reply: bytes) -> None:
+    def track_writes(self, reply: bytes) -> None:
         """Update `may_have_written` from the reply to the current commands."""
-        self.has_run = self.has_run or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
+        self.may_have_written = self.may_have_written or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
 
-    def check_memory(self, more_bytes: int) -> None:
+    def check_memory(self, extra_bytes: int) -> None:
         """Raise `CommandError` if `extra_bytes` would exceed the client's memory share."""
         usage, limit, caller = self._pool
-        if not usage.allows(limit, caller, more_bytes):
+        if not usage.allows(limit, caller, extra_bytes):
             raise CommandError("OOM this access key has exhausted its share of the gateway's memory")
 
-    def renew(self) -> None:
+    def reset_deadline(self) -> None:
         """Restart the timeout for the current command."""
         self.until = asyncio.get_running_loop().time() + TIMEOUT_S
 
@@ -513,8 +520,8 @@ class Connection(asyncio.Protocol):
     @property
     def may_have_closed(self) -> bool:
         """Whether the client has closed, or an EOF could still be unread behind pending commands."""
-        has_commands = self.is_busy or bool(self._queue) or self._requests.has_more
-        return self.has_sent_all or (self.cancel_wait is None and has_commands)
+        has_commands = self.is_busy or bool(self._queue) or self._parser.has_more
+        return self.at_eof or (self.cancel_wait is None and has_commands)
 
     @property
     def flags(self) -> str:
@@ -522,14 +529,14 @@ class Connection(asyncio.Protocol):
         flags = "P" * self.is_subscribed + "x" * (self.transaction is not None) + "b" * (self.cancel_wait is not None)
         return flags or "N"
 
-    def set_replies(self, wanted: bytes) -> None:
+    def set_reply_mode(self, mode: bytes) -> None:
         """Enable replies (`ON`), disable them (`OFF`), or suppress only the next one (`SKIP`)."""
-        if wanted == b"ON":
+        if mode == b"ON":
             self._out = list(self._out)
-        elif wanted == b"OFF":
-            self._out = Unwanted(self._out, sys.maxsize)
-        elif not isinstance(self._out, Unwanted) or self._out.left < 2:
-            self._out = Unwanted(self._out, 2)  # this command's reply and the next
+        elif mode == b"OFF":
+            self._out = MutedBuffer(self._out, sys.maxsize)
+        elif not isinstance(self._out, MutedBuffer) or self._out.skip_count < 2:
+            self._out = MutedBuffer(self._out, 2)  # this command's reply and the next
 
     def reset(self) -> None:
         """Reset the connection state, including authentication."""
@@ -539,9 +546,9 @@ class Connection(asyncio.Protocol):
         self.database, self.protocol, self.name = 0, 2, b""
         self._leave_pools()
         self._store, self._plain = None, {}
-        self.statistics = self.connections.statistics_of("")
-        self.set_replies(b"ON")
-        self.connections.greet(self)
+        self.statistics = self.connections.statistics_for("")
+        self.set_reply_mode(b"ON")
+        self.connections.apply_default_access(self)
 
     def close(self) -> None:
         """Close the connection after flushing the output buffer."""
@@ -555,7 +562,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def end(self) -> None:
+    def close_soon(self) -> None:
         """Stop running commands, and close once the replies from this event loop iteration are sent."""
         self._is_ending = True
         self._queue.clear()
@@ -575,26 +582,26 @@ class Connection(asyncio.Protocol):
     def _release(self) -> None:
         """Release the connection's resources, once its socket is closed and no more commands will run."""
         self._is_released = True
-        self.connections.lost(self)
+        self.connections.unregister(self)
         self._leave_pools()
 
     @property
     def _account(self) -> Caller:
         return (self.host,) if self._store is None else self._store.account
 
-    def _advance(self, began: float = 0.0) -> None:
+    def _process_queue(self, started_at: float = 0.0) -> None:
         """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
         queue, work, time, account = self._queue, 0, self._time, self._account
-        began = began or time.now()
+        started_at = started_at or time.now()
         while queue and not self.is_busy and not (self._is_paused and self._unread_bytes > UNREAD_BYTES_MAX):
-            if self._is_refused:
+            if self._sent_loading:
                 self._out.append(_AFTER_LOADING * len(queue))
                 queue.clear()
-            elif time.waiting and time.waits(account, self._go_on):
+            elif time.waiting and time.waits(account, self._resume):
                 self.is_busy = True
-            elif work and (work >= _AT_ONCE_MAX or time.now() - began > _AT_ONCE_S):
+            elif work and (work >= _SLICE_WORK_MAX or time.now() - started_at > _SLICE_S):
                 self.is_busy = True
-                asyncio.get_running_loop().call_soon(self._go_on)
+                asyncio.get_running_loop().call_soon(self._resume)
             elif queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
                 self._run_plain()
             else:
@@ -602,27 +609,27 @@ class Connection(asyncio.Protocol):
         is_idle = not self.is_busy and not queue
         if is_idle:
             self.running_bytes = self._queued_bytes = 0
-            requests = self._requests
-            if self._store is None and (requests.held_bytes > _STRANGER_COMMAND_BYTES_MAX or requests.oversized):
-                requests.refuse("unauthenticated bulk length")
-            if self._requests.error:
-                self._out.append(error(self._requests.error))
-        has_run_all = self.has_sent_all and not self._requests.has_more
-        is_over = is_idle and (self._is_refused or bool(self._requests.error) or has_run_all)
+            parser = self._parser
+            if self._store is None and (parser.held_bytes > _ANONYMOUS_COMMAND_BYTES_MAX or parser.oversized):
+                parser.reject("unauthenticated bulk length")
+            if self._parser.error:
+                self._out.append(error(self._parser.error))
+        is_drained = self.at_eof and not self._parser.has_more
+        should_close = is_idle and (self._sent_loading or bool(self._parser.error) or is_drained)
         self._send_replies()
-        time.charge_step(account, began)
+        time.charge_step(account, started_at)
         # A half-closed client may be gone, so it must not stay blocked and pop a job that would then be lost.
-        if is_over or (self.has_sent_all and self.cancel_wait is not None):
+        if should_close or (self.at_eof and self.cancel_wait is not None):
             self.close()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self.is_busy = False
         if not self.is_closing:
-            self._advance()
+            self._process_queue()
             self._update_reading()
 
     def _feed_more(self) -> None:
-        self._feed_due = False
+        self._is_feed_scheduled = False
         self.data_received(b"")
 
     def _send_replies(self) -> None:
@@ -630,16 +637,16 @@ class Connection(asyncio.Protocol):
             self._write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             self._out.clear()
 
-    def _begin(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
+    def _mark_running(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
         """Mark dequeued commands as running."""
         self.is_busy, self._may_write = True, writes
-        self._running, self.began_at = commands, self.backend.now()
+        self._running, self.started_at = commands, self.backend.now()
         self._queued_bytes -= size_bytes
         self.running_bytes = size_bytes
-        self.renew()
+        self.reset_deadline()
 
-    def _count(self, replies: bytes) -> None:
-        self.statistics.count(self._running, replies, self.backend.now() - self.began_at)
+    def _record_statistics(self, replies: bytes) -> None:
+        self.statistics.count(self._running, replies, self.backend.now() - self.started_at)
         self._running = ()
 
     def _run_plain(self) -> None:
@@ -647,75 +654,87 @@ class Connection(asyncio.Protocol):
         queue, plain = self._queue, self._plain
         commands: list[Command] = []
         size_bytes, writes = 0, False
-        while queue and len(commands) < _TOGETHER_MAX and size_bytes < _TOGETHER_BYTES_MAX:
+        while queue and len(commands) < _BATCH_COMMANDS_MAX and size_bytes < _BATCH_BYTES_MAX:
             args = queue[0]
-            does_write = plain.get(args[0])
-            if does_write is None:
+            is_write = plain.get(args[0])
+            if is_write is None:
                 break
-            writes = writes or does_write
+            writes = writes or is_write
             size_bytes += sum(map(len, args))
             commands.append(queue.popleft())
         self.last_command = commands[-1][0]
-        self._begin(commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
-        self.submit(commands, self.reply_at, writes=writes, size_bytes=size_bytes)
+        self._mark_running(
+            commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes
+        )
+        self.submit(commands, self.send_store_reply, writes=writes, size_bytes=size_bytes)
 
     def submit(
-        self, commands: list[Command], on_reply: OnReply, *, writes: bool, size_bytes: int, on_late: Late | None = None
+        self,
+        commands: list[Command],
+        on_reply: OnReply,
+        *,
+        writes: bool,
+        size_bytes: int,
+        on_late: OnLateReply | None = None,
     ) -> None:
         """Run commands on the store as one block, falling back to one at a time if the block is rejected."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
-        def ran(reply: bytes, revision: int) -> None:
-            on_reply(self.told(reply), revision)
+        def on_sandbox_reply(reply: bytes, revision: int) -> None:
+            on_reply(self.client_error(reply), revision)
 
-        def settled(reply: bytes, revision: int) -> None:
+        def on_store_reply(reply: bytes, revision: int) -> None:
             if revision == NO_REVISION:
-                on_reply(self.told(reply) * len(commands), revision)  # repeat the error for every command
+                on_reply(self.client_error(reply) * len(commands), revision)  # repeat the error for every command
             elif not reply[:1].isalpha():
                 on_reply(reply, revision)
             elif len(commands) > 1:
-                _OneByOne(self, commands, on_reply).next()
-            elif reply == block_replies.TOO_LARGE and has_pages(commands[0]):
-                self.work(self._read_in_pages(commands[0], on_reply))
+                _SequentialRun(self, commands, on_reply).run_next()
+            elif reply == block_replies.TOO_LARGE and can_paginate(commands[0]):
+                self.run_async(self._read_in_pages(commands[0], on_reply))
             elif reply == block_replies.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
-                self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
+                self.run_in_sandbox(
+                    ScriptRun(self.database, self.protocol, commands, keys, on_sandbox_reply, self.until)
+                )
             else:
-                on_reply(refusal(reply), revision)
+                on_reply(rejection_reply(reply), revision)
 
-        self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
+        self.store.run(block, on_store_reply, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
     async def _read_in_pages(self, args: Command, on_reply: OnReply) -> None:
         """Paginate a read whose reply is too large for one request. Abort if the client times out."""
 
-        def grown(size_bytes: int) -> None:
+        def on_page(size_bytes: int) -> None:
             self.check_memory(size_bytes)
             self.running_bytes += size_bytes
-            self._count_memory()
-            if self.is_closing or self.has_given_up:
+            self._update_memory_usage()
+            if self.is_closing or self.has_timed_out:
                 raise CommandError("ERR the connection is closed")
 
-        before_bytes = self.running_bytes
+        initial_bytes = self.running_bytes
         try:
-            reply = await Pages(self.store, self.database, self.protocol).read(args, grown)
-        except CommandError as wrong:
-            reply = self.told(error(wrong.text))
+            reply = await PagedReader(self.store, self.database, self.protocol).read(args, on_page)
+        except CommandError as exc:
+            reply = self.client_error(error(exc.text))
         except KvError as failure:
-            reply = self.told(error_reply(failure))
-        self.running_bytes = before_bytes
-        if not self._is_refused:
-            self.renew()  # for the remaining commands of the batch
+            reply = self.client_error(error_reply(failure))
+        self.running_bytes = initial_bytes
+        if not self._sent_loading:
+            self.reset_deadline()  # for the remaining commands of the batch
         on_reply(reply, 0)
 
     def _run_one(self, args: Command) -> int:
         """Run a non-plain command. Return the size of its reply, or 0 if the reply is asynchronous."""
         name = args[0].upper()
         self.last_command = name[:_NAME_BYTES_MAX]
-        self._singles = max(0, self._singles - 1)
-        self._begin((args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
+        self._unbatched_count = max(0, self._unbatched_count - 1)
+        self._mark_running(
+            (args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes)
+        )
         handler = HANDLERS.get(name)
         reply: bytes | None
-        if self._store is None and (handler is None or handler.needs is not Right.NONE):
+        if self._store is None and (handler is None or handler.needs is not Permission.NONE):
             reply = error("NOAUTH Authentication required.")
         elif self.is_subscribed and self.protocol == 2 and name not in _WHILE_SUBSCRIBED:
             reply = self._run_while_subscribed(args)
@@ -724,21 +743,21 @@ class Connection(asyncio.Protocol):
         elif handler is not None:
             reply = self._run_handler(handler, args)
         else:
-            reply = self._run_unusual(args)
+            reply = self._run_fallback(args)
         if reply is not None:
             self.is_busy = False
-            self._count(reply)
+            self._record_statistics(reply)
             self._out.append(reply)
         return len(reply or b"")
 
     def _run_handler(self, handler: Handler, args: Command) -> bytes | None:
         try:
-            right = handler.check(args)
-        except CommandError as wrong:
-            return error(wrong.text)
-        if right is Right.NONE or is_granted(right, self.store):
+            permission = handler.check(args)
+        except CommandError as exc:
+            return error(exc.text)
+        if permission is Permission.NONE or is_granted(permission, self.store):
             return handler(self, args)
-        return self.run_with([right], lambda: handler(self, args))
+        return self.run_if_permitted([permission], lambda: handler(self, args))
 
     def _run_while_subscribed(self, args: Command) -> bytes:
         """Answer PING and reject any other command, since a RESP2 subscriber expects only messages."""
@@ -750,14 +769,14 @@ class Connection(asyncio.Protocol):
             )
         return error(wrong_count(name).text) if len(args) > 2 else self.encode([b"pong", b"".join(args[1:])])
 
-    def _run_unusual(self, args: Command) -> bytes | None:
+    def _run_fallback(self, args: Command) -> bytes | None:
         """Handle a command that missed the fast path because it is oversized, unknown or spelled in mixed case."""
         if isinstance(args, Oversized):
             return error(args.text)
         try:
             command = find_public(args)
-        except CommandError as wrong:
-            return error(wrong.text)
+        except CommandError as exc:
+            return error(exc.text)
         self.run(args, lambda reply, _: reply, writes=command.writes)
         return None
 
@@ -774,59 +793,61 @@ class Connection(asyncio.Protocol):
     def _pool(self) -> tuple[Usage, int, Caller]:
         """The memory pool that this connection uses, the pool's size, and the caller to charge."""
         if self._store is None:
-            return self.connections.memory_of_strangers, STRANGERS_BYTES_MAX, self.host
+            return self.connections.anonymous_memory, ANONYMOUS_BYTES_MAX, self.host
         return self.connections.memory, MEMORY_BYTES_MAX, self._store.caller
 
-    def _count_memory(self) -> None:
+    def _update_memory_usage(self) -> None:
         """Update the connection's memory usage, and abort the connection if it has outgrown its share."""
         if self._is_released:
             return
-        held = self._requests.held_bytes + self._queued_bytes + self.running_bytes + self.subscribed_bytes
-        held += self._unread_bytes + len(self.name) + (self.watched_bytes if self.watched else 0)
-        held += 0 if self.transaction is None else self.transaction.size_bytes
-        more = max(0, held - _GRANTED_BYTES) - self._counted_bytes
-        if not more:
+        used_bytes = self._parser.held_bytes + self._queued_bytes + self.running_bytes + self.subscribed_bytes
+        used_bytes += self._unread_bytes + len(self.name) + (self.watched_bytes if self.watched else 0)
+        used_bytes += 0 if self.transaction is None else self.transaction.size_bytes
+        delta = max(0, used_bytes - _GUARANTEED_BYTES) - self._counted_bytes
+        if not delta:
             return
         usage, limit, caller = self._pool
-        if more < 0 or usage.allows(limit, caller, more):
-            usage.add(caller, more)
-            self._counted_bytes += more
+        if delta < 0 or usage.allows(limit, caller, delta):
+            usage.add(caller, delta)
+            self._counted_bytes += delta
         else:
-            who = f"the access key {self.user!r}" if self.is_admitted else "its address"
-            self.connections.warn(f"closed the connection from {self.peer}: {who} has exhausted its memory share")
+            owner = f"the access key {self.user!r}" if self.is_authenticated else "its address"
+            self.connections.warn(f"closed the connection from {self.peer}: {owner} has exhausted its memory share")
             self.abort()
 
     def _leave_pools(self) -> None:
         """Release the slot and memory charged to the connection's current identity."""
         usage, _, caller = self._pool
         usage.add(caller, -self._counted_bytes)
-        self.connections.places.add(caller, -self._has_place)
-        self._counted_bytes, self._has_place = 0, False
+        self.connections.slots.add(caller, -self._has_slot)
+        self._counted_bytes, self._has_slot = 0, False
 
-    def _update_reading(self, *, is_held: bool = False) -> None:
-        self._count_memory()
+    def _update_reading(self, *, is_throttled: bool = False) -> None:
+        self._update_memory_usage()
         transport = self._transport
         if self.is_closing:
             return
         # Keep reading from a busy authenticated client, which may not read any reply until it has sent its whole
         # pipeline. A blocked client is exempt from `QUEUE_MAX`, because reading is the only way to detect that it has
         # closed.
-        wanted = (len(self._queue) < QUEUE_MAX or self.cancel_wait is not None) and self._queued_bytes < QUEUE_BYTES_MAX
-        wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
-        wanted = wanted and not is_held
-        if wanted and self._requests.has_more:
-            wanted = False
-            if not self._feed_due:
-                self._feed_due = True
+        should_read = (
+            len(self._queue) < QUEUE_MAX or self.cancel_wait is not None
+        ) and self._queued_bytes < QUEUE_BYTES_MAX
+        should_read = should_read and (self._store is not None or not (self._is_paused or self.is_busy))
+        should_read = should_read and not is_throttled
+        if should_read and self._parser.has_more:
+            should_read = False
+            if not self._is_feed_scheduled:
+                self._is_feed_scheduled = True
                 asyncio.get_running_loop().call_soon(self._feed_more)
-        if transport is None or self.has_sent_all:
+        if transport is None or self.at_eof:
             return
-        if wanted and not self._reads:
-            self.used_at = self.backend.now()  # the pause does not count as client idle time
+        if should_read and not self._is_reading:
+            self.last_active_at = self.backend.now()  # the pause does not count as client idle time
             transport.resume_reading()
-        elif not wanted and self._reads:
+        elif not should_read and self._is_reading:
             transport.pause_reading()
-        self._reads = wanted
+        self._is_reading = should_read
 
 
 class Connections:
@@ -838,7 +859,7 @@ class Connections:
         # Start at a random ID, so that CLIENT KILL with an ID from another gateway does not hit the wrong client.
         self.next_id = itertools.count(backend.random_number()).__next__
         self.accepted = 0
-        self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
+        self.slots, self.memory, self.anonymous_memory = Usage(), Usage(), Usage()
         """Slots and memory of authenticated clients, and memory of all others. Each connection reports its own usage.
         """
         self.plain = _plain_commands()
@@ -846,19 +867,19 @@ class Connections:
         """Keyed by access key name, which is empty for unauthenticated clients."""
         self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
         self._needs_auth = needs_auth
-        self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
-        self._quiet_until = 0.0
+        self._anonymous: dict[int, Connection] = {}  # oldest first; some may have logged in since
+        self._next_warning_at = 0.0
 
-    def opened(self, connection: Connection) -> str:
+    def register(self, connection: Connection) -> str:
         """Register a new connection. Return an error message if the gateway is full, or else an empty string."""
         self.accepted += 1
         self.by_id[connection.id] = connection
-        if len(self.by_id) > shares_of(current_limit()).clients and not self._make_room():
+        if len(self.by_id) > shares_of(current_limit()).clients and not self._evict_anonymous():
             return "ERR max number of clients reached"
-        self.greet(connection)
+        self.apply_default_access(connection)
         return ""
 
-    def statistics_of(self, user: str) -> Statistics:
+    def statistics_for(self, user: str) -> Statistics:
         if user not in self.statistics:
             self.statistics[user] = Statistics(self._names)
         return self.statistics[user]
@@ -867,39 +888,39 @@ class Connections:
         """Return the combined statistics of all clients."""
         total = Statistics(self._names)
         total.add(self.statistics.values())
-        total.log_ins = self.accepted
+        total.logins = self.accepted
         return total
 
-    def has_place(self, connection: Connection, store: Store) -> bool:
+    def has_slot(self, connection: Connection, store: Store) -> bool:
         """Return whether the access key of `store` has a slot for this connection."""
-        is_counted = connection.is_admitted and connection.store.caller == store.caller
-        return is_counted or self.places.allows(shares_of(current_limit()).clients, store.caller)
+        is_counted = connection.is_authenticated and connection.store.caller == store.caller
+        return is_counted or self.slots.allows(shares_of(current_limit()).clients, store.caller)
 
-    def _make_room(self) -> bool:
+    def _evict_anonymous(self) -> bool:
         """Abort the oldest unauthenticated connection. Return False if there is none."""
-        while self._strangers:
-            oldest = self._strangers.pop(next(iter(self._strangers)))
-            if not oldest.is_admitted:
+        while self._anonymous:
+            oldest = self._anonymous.pop(next(iter(self._anonymous)))
+            if not oldest.is_authenticated:
                 oldest.abort()
                 return True
         return False
 
-    def greet(self, connection: Connection) -> None:
+    def apply_default_access(self, connection: Connection) -> None:
         """Admit a local client if no password is required. Otherwise track it as unauthenticated."""
         if not self._needs_auth and is_loopback(connection.host):
             connection.admit(self.backend.own, "default")
         else:
-            self._strangers[connection.id] = connection
+            self._anonymous[connection.id] = connection
 
-    def warn(self, text: str) -> None:
+    def warn(self, message: str) -> None:
         """Log a rate-limited warning, since clients can trigger any number of them."""
-        if self.backend.now() >= self._quiet_until:
-            self._quiet_until = self.backend.now() + LOG_EVERY_S
-            _log.warning("%s", text)
+        if self.backend.now() >= self._next_warning_at:
+            self._next_warning_at = self.backend.now() + LOG_EVERY_S
+            _log.warning("%s", message)
 
-    def lost(self, connection: Connection) -> None:
+    def unregister(self, connection: Connection) -> None:
         self.by_id.pop(connection.id, None)
-        self._strangers.pop(connection.id, None)
+        self._anonymous.pop(connection.id, None)
         self.unsubscribe(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
@@ -911,7 +932,7 @@ class Connections:
 
     def stores(self) -> set[Store]:
         """Return the stores in use by any connection."""
-        return {connection.store for connection in self.by_id.values() if connection.is_admitted}
+        return {connection.store for connection in self.by_id.values() if connection.is_authenticated}
 
 
 def _plain_commands() -> dict[bytes, bool]:
@@ -923,25 +944,25 @@ def _plain_commands() -> dict[bytes, bool]:
     return plain
 
 
-class _OneByOne:
+class _SequentialRun:
     """Runs the commands of a rejected block one at a time."""
 
     def __init__(self, connection: Connection, commands: list[Command], on_reply: OnReply) -> None:
         self._connection = connection
-        self._left = deque(commands)
+        self._remaining = deque(commands)
         self._on_reply = on_reply
         self._replies: list[bytes] = []
 
-    def next(self) -> None:
-        args = self._left.popleft()
+    def run_next(self) -> None:
+        args = self._remaining.popleft()
         writes = COMMANDS[args[0].upper()].writes
-        self._connection.submit([args], self._on_part, writes=writes, size_bytes=sum(map(len, args)))
+        self._connection.submit([args], self._on_command_reply, writes=writes, size_bytes=sum(map(len, args)))
 
-    def _on_part(self, reply: bytes, revision: int) -> None:
-        self._connection.note(reply)
+    def _on_command_reply(self, reply: bytes, revision: int) -> None:
+        self._connection.track_writes(reply)
         self._replies.append(reply)
-        if self._left:
-            self.next()
+        if self._remaining:
+            self.run_next()
         else:
             self._on_reply(b"".join(self._replies), revision)
 

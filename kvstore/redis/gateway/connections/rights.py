@@ -11,17 +11,17 @@ from enum import Enum, auto
 
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Block
-from kvstore.redis.gateway.cluster.store import Store, refusal
+from kvstore.redis.gateway.cluster.store import Store, rejection_reply
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.storage.database import MESSAGES
 from kvstore.shares import ADMINS
 
 # Caching saves a round trip per script. The cluster still authorises every key that a script uses.
-_CONFIRMED_S = 1.0
+_PERMISSION_CACHE_S = 1.0
 
 
-class Right(Enum):
+class Permission(Enum):
     NONE = auto()
     """No authentication is required."""
     LOGIN = auto()
@@ -36,24 +36,24 @@ class Right(Enum):
     """An admin key, or a client that needs no password."""
 
 
-def is_granted(right: Right, store: Store) -> bool:
+def is_granted(permission: Permission, store: Store) -> bool:
     """Return whether the permission is known to be granted. If not, `check_permission` must decide."""
-    if right is Right.REDIS:
-        return store.caller == ADMINS or asyncio.get_running_loop().time() < store.uses_redis_until
-    return store.caller == ADMINS if right is Right.ADMIN else right is not Right.MESSAGES
+    if permission is Permission.REDIS:
+        return store.caller == ADMINS or asyncio.get_running_loop().time() < store.authorized_until
+    return store.caller == ADMINS if permission is Permission.ADMIN else permission is not Permission.MESSAGES
 
 
-async def check(right: Right, store: Store, until: float) -> None:
+async def check_permission(permission: Permission, store: Store, until: float) -> None:
     """Raise `CommandError` or `KvError` unless the permission is confirmed before the deadline `until`."""
     now = asyncio.get_running_loop().time()
-    if is_granted(right, store):
+    if is_granted(permission, store):
         return
-    if right is Right.REDIS:
-        reply, _ = await store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
+    if permission is Permission.REDIS:
+        reply, _ = await store.execute(Block(0, 3, ((b"PING",),)), writes=False, until=until)
         if reply[:1] != b"+":
-            raise CommandError(decoded((refusal(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
-        store.uses_redis_until = now + _CONFIRMED_S
-    elif right is Right.MESSAGES:
+            raise CommandError(decoded((rejection_reply(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
+        store.authorized_until = now + _PERMISSION_CACHE_S
+    elif permission is Permission.MESSAGES:
         try:
             await store.client.range(store.root + MESSAGES, keys_only=True, timeout=max(0.001, until - now))
         except OutcomeUnknown as failure:  # reads have no side effects

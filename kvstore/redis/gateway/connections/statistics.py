@@ -11,18 +11,18 @@ from kvstore.redis.gateway.resp.requests import Command
 
 # Scripts can invent any number of error codes. Redis has the same limit.
 _CODES_MAX = 128
-_code_of = re.compile(rb"-([A-Za-z0-9_]{1,32})[ \r]").match
+_match_error_code = re.compile(rb"-([A-Za-z0-9_]{1,32})[ \r]").match
 # Errors that mean that the command was rejected without running.
 _REJECTED = (b"-NOAUTH", b"-NOPERM", b"-OOM", b"-LOADING", b"-ERR not run", b"-ERR wrong number of arguments")
 
 
-class Calls:
+class CommandStats:
     """Counters for one command. `executed` includes `failed` calls but not `rejected` ones."""
 
     __slots__ = ("executed", "failed", "rejected", "time_s")
 
     def __init__(self) -> None:
-        self.run = self.failed = self.rejected = 0
+        self.executed = self.failed = self.rejected = 0
         self.time_s = 0.0
 
 
@@ -31,22 +31,22 @@ class Statistics:
 
     __slots__ = ("_command_names", "calls", "errors", "logins", "received_bytes", "sent_bytes")
 
-    def __init__(self, known: Container[bytes]) -> None:
+    def __init__(self, command_names: Container[bytes]) -> None:
         """Track only `command_names`, because clients can send any number of unknown names."""
-        self._known = known
+        self._command_names = command_names
         self.reset()
 
     def reset(self) -> None:
-        self.calls: dict[bytes, Calls] = {}
+        self.calls: dict[bytes, CommandStats] = {}
         self.errors: Counter[bytes] = Counter()
-        self.log_ins = self.received_bytes = self.sent_bytes = 0
+        self.logins = self.received_bytes = self.sent_bytes = 0
 
     def count(self, commands: Sequence[Command], replies: bytes, time_s: float) -> None:
         """Record a batch of commands, dividing `time_s` evenly among them."""
         by_name = self.calls
         for args in commands:
-            calls = by_name.get(args[0]) or self._calls_of(args[0])
-            calls.run += 1
+            calls = by_name.get(args[0]) or self._stats_for(args[0])
+            calls.executed += 1
             calls.time_s += time_s / len(commands)
         if len(commands) > 1:
             self.count_errors(commands, replies)
@@ -62,35 +62,35 @@ class Statistics:
     def add(self, others: Iterable[Statistics]) -> None:
         """Add the counters of `others` to this instance."""
         for other in others:
-            self.log_ins += other.log_ins
+            self.logins += other.logins
             self.received_bytes += other.received_bytes
             self.sent_bytes += other.sent_bytes
             self.errors.update(other.errors)
-            for name, theirs in other.calls.items():
-                calls = self._calls_of(name)
-                calls.run += theirs.run
-                calls.failed += theirs.failed
-                calls.rejected += theirs.rejected
-                calls.time_s += theirs.time_s
+            for name, other_calls in other.calls.items():
+                calls = self._stats_for(name)
+                calls.executed += other_calls.executed
+                calls.failed += other_calls.failed
+                calls.rejected += other_calls.rejected
+                calls.time_s += other_calls.time_s
 
-    def _calls_of(self, name: bytes) -> Calls:
+    def _stats_for(self, name: bytes) -> CommandStats:
         name = name.upper()
         calls = self.calls.get(name)
         if calls is None:
-            calls = Calls()
-            if name in self._known:
+            calls = CommandStats()
+            if name in self._command_names:
                 self.calls[name] = calls
         return calls
 
     def _count_error(self, name: bytes, reply: bytes) -> None:
         if reply[:1] != b"-":
             return
-        found = _code_of(reply)
-        is_kept = found is not None and (found[1] in self.errors or len(self.errors) < _CODES_MAX)
-        self.errors[found[1] if found and is_kept else b"ERR"] += 1
-        calls = self._calls_of(name)
+        match = _match_error_code(reply)
+        is_tracked = match is not None and (match[1] in self.errors or len(self.errors) < _CODES_MAX)
+        self.errors[match[1] if match and is_tracked else b"ERR"] += 1
+        calls = self._stats_for(name)
         if reply.startswith(_REJECTED):
-            calls.run = max(0, calls.run - 1)  # CONFIG RESETSTAT may have run since it was queued
+            calls.executed = max(0, calls.executed - 1)  # CONFIG RESETSTAT may have run since it was queued
             calls.rejected += 1
         else:
             calls.failed += 1

@@ -7,42 +7,42 @@ from collections.abc import Iterable
 
 def split(replies: bytes) -> list[bytes]:
     """Split concatenated replies into a list."""
-    found, at = [], 0
-    while at < len(replies):
-        end = _end(replies, at)
-        found.append(replies[at:end])
-        at = end
-    return found
+    parts, offset = [], 0
+    while offset < len(replies):
+        end = _find_end(replies, offset)
+        parts.append(replies[offset:end])
+        offset = end
+    return parts
 
 
-def _end(replies: bytes, at: int) -> int:
+def _find_end(replies: bytes, offset: int) -> int:
     """Return the end offset of the reply that starts at `offset`."""
-    left = 1
-    while left:
-        kind = replies[at : at + 1]
-        line_end = replies.index(b"\r\n", at) + 2
-        left -= 1
-        if kind in b"$=" and replies[at + 1 : at + 2] != b"-":
-            line_end += int(replies[at + 1 : line_end - 2]) + 2
+    remaining = 1
+    while remaining:
+        kind = replies[offset : offset + 1]
+        line_end = replies.index(b"\r\n", offset) + 2
+        remaining -= 1
+        if kind in b"$=" and replies[offset + 1 : offset + 2] != b"-":
+            line_end += int(replies[offset + 1 : line_end - 2]) + 2
         elif kind in b"*~>%":
-            count = int(replies[at + 1 : line_end - 2])
-            left += max(0, count) * (2 if kind == b"%" else 1)
-        at = line_end
-    return at
+            count = int(replies[offset + 1 : line_end - 2])
+            remaining += max(0, count) * (2 if kind == b"%" else 1)
+        offset = line_end
+    return offset
 
 
-class Unwanted(list[bytes]):
+class MutedBuffer(list[bytes]):
     """An output buffer that discards upcoming replies, for CLIENT REPLY OFF and SKIP."""
 
-    def __init__(self, before: Iterable[bytes], left: int) -> None:
+    def __init__(self, pending: Iterable[bytes], skip_count: int) -> None:
         """Keep the `pending` replies, and discard the next `skip_count` that are appended."""
-        super().__init__(before)
-        self.left = left
+        super().__init__(pending)
+        self.skip_count = skip_count
 
     def append(self, replies: bytes) -> None:
-        if self.left:
-            found = split(replies) or [b""]  # a reply sent as a push message is empty here, but still counts
-            replies = b"".join(found[self.left :])
-            self.left = max(0, self.left - len(found))
+        if self.skip_count:
+            parts = split(replies) or [b""]  # a reply sent as a push message is empty here, but still counts
+            replies = b"".join(parts[self.skip_count :])
+            self.skip_count = max(0, self.skip_count - len(parts))
         if replies:
             super().append(replies)

@@ -19,12 +19,12 @@ _BULK_BYTES_MAX, _MULTIBULK_MAX = 512 * 1024 * 1024, 100_000_000
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
 # One call to `feed` parses at most this many array headers, which takes tens of milliseconds and usually covers a whole
 # socket read. An inline command counts as several headers, and as more if it contains quotes.
-_HEADS_AT_ONCE_MAX, _HEADS_PER_LINE = 16_384, 2
+_HEADERS_PER_FEED_MAX, _INLINE_COST = 16_384, 2
 _SIZES = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
 _ARRAY, _STRING = b"*$"
 # A web page can make a local browser send an HTTP request with commands in its body. Such a request contains a line
 # that starts with one of these words.
-_OF_BROWSERS = frozenset({b"POST", b"HOST:"})
+_HTTP_MARKERS = frozenset({b"POST", b"HOST:"})
 
 # Python's memory overhead per argument or command.
 OVERHEAD_BYTES = 48
@@ -45,11 +45,11 @@ class Oversized(list[bytes]):
         self.text = text
 
 
-class NotRedis(Exception):
+class ProtocolError(Exception):
     """The input is not a valid Redis command."""
 
 
-class Requests:
+class RequestParser:
     """The command parser for one connection.
 
     `error` is set on invalid input; the caller must then send it to the client and close the connection. `has_more` is
@@ -59,11 +59,11 @@ class Requests:
     __slots__ = (
         "_args",
         "_args_bytes",
-        "_remaining_args",
+        "_bytes_to_skip",
         "_missing_bytes",
         "_parts",
         "_parts_bytes",
-        "_bytes_to_skip",
+        "_remaining_args",
         "error",
         "has_more",
         "oversized",
@@ -73,150 +73,150 @@ class Requests:
         self.error = ""
         self.has_more = False
         self._args: Command = []  # arguments of the incomplete command
-        self._left = 0
+        self._remaining_args = 0
         self._parts: list[bytes] = []  # fragments of an incomplete line or argument
         self._missing_bytes = 0  # minimum input needed before parsing can resume
         self._args_bytes = self._parts_bytes = 0
         self.oversized = ""
         """The error message for the incomplete command, if it is too large."""
-        self._skipped_bytes = 0  # remainder of a discarded argument
+        self._bytes_to_skip = 0  # remainder of a discarded argument
 
     @property
     def held_bytes(self) -> int:
         """The memory used by the incomplete command."""
         return self._args_bytes + self._parts_bytes + OVERHEAD_BYTES * (len(self._args) + len(self._parts))
 
-    def refuse(self, why: str) -> None:
+    def reject(self, reason: str) -> None:
         """Record a protocol error, discard buffered input and ignore any further data."""
-        self.error = f"ERR Protocol error: {why}"
+        self.error = f"ERR Protocol error: {reason}"
         self._args, self._parts, self.has_more = [], [], False
         self._args_bytes = self._parts_bytes = 0
 
     def feed(self, data: bytes) -> list[Command]:
         """Consume `data` and return the completed commands. The work per call is bounded (see `has_more`)."""
-        found: list[Command] = []
+        commands: list[Command] = []
         if self.error:
-            return found
-        if self._skipped_bytes:
-            data, self._skipped_bytes = data[self._skipped_bytes :], max(0, self._skipped_bytes - len(data))
-            if self._skipped_bytes:
-                return found
-            if not self._left:
-                found.append(self._end_oversized())
+            return commands
+        if self._bytes_to_skip:
+            data, self._bytes_to_skip = data[self._bytes_to_skip :], max(0, self._bytes_to_skip - len(data))
+            if self._bytes_to_skip:
+                return commands
+            if not self._remaining_args:
+                commands.append(self._end_oversized())
         new_bytes = len(data)
         if self._parts:
             self._parts.append(data)
             self._parts_bytes += new_bytes
             self._missing_bytes -= new_bytes
             if self._missing_bytes > 0:
-                return found
+                return commands
             data = b"".join(self._parts)
             self._parts = []
         try:
-            counted = len(self._args)
-            self._cut(data, found)
-            if found:
-                counted = self._args_bytes = 0
-            self._args_bytes += sum(map(len, self._args[counted:]))
+            counted_args = len(self._args)
+            self._parse(data, commands)
+            if commands:
+                counted_args = self._args_bytes = 0
+            self._args_bytes += sum(map(len, self._args[counted_args:]))
             self._parts_bytes = len(self._parts[0]) if self._parts else 0
             if self._args_bytes > BLOCK_BYTES_MAX or len(self._args) > BLOCK_ARGUMENTS_MAX or self.oversized:
                 self.oversized, self._args, self._args_bytes = self.oversized or TOO_LARGE, [], 0
-        except NotRedis as wrong:
-            self.refuse(str(wrong))
-        return found
+        except ProtocolError as error:
+            self.reject(str(error))
+        return commands
 
     def _end_oversized(self) -> Oversized:
         text, self.oversized = self.oversized, ""
         return Oversized(text)
 
-    def _cut(self, data: bytes, found: list[Command]) -> None:
+    def _parse(self, data: bytes, commands: list[Command]) -> None:
         """Append complete commands to `commands` and buffer the remainder. Raises `ProtocolError`."""
-        args, left = self._args, self._left
-        at, size_bytes, heads, self.has_more = 0, len(data), 0, False
-        while at < size_bytes:
-            end = data.find(b"\n", at)
+        args, remaining = self._args, self._remaining_args
+        offset, size_bytes, headers, self.has_more = 0, len(data), 0, False
+        while offset < size_bytes:
+            end = data.find(b"\n", offset)
             if end < 0:
-                if size_bytes - at > _LINE_BYTES_MAX:
-                    raise NotRedis("too big inline request")
+                if size_bytes - offset > _LINE_BYTES_MAX:
+                    raise ProtocolError("too big inline request")
                 self._missing_bytes = 1
                 break
-            if left:
-                if data[at] != _STRING:
-                    raise NotRedis(f"expected '$', got '{chr(data[at])}'")
-                number = data[at + 1 : end - 1]
-                stop = end + 1 + (_SIZES.get(number) or self._size(number))
+            if remaining:
+                if data[offset] != _STRING:
+                    raise ProtocolError(f"expected '$', got '{chr(data[offset])}'")
+                digits = data[offset + 1 : end - 1]
+                stop = end + 1 + (_SIZES.get(digits) or self._parse_bulk_length(digits))
                 if stop + 2 > size_bytes:
                     if self.oversized:
-                        self._skipped_bytes, at, left = stop + 2 - size_bytes, size_bytes, left - 1
+                        self._bytes_to_skip, offset, remaining = stop + 2 - size_bytes, size_bytes, remaining - 1
                     else:
                         self._missing_bytes = stop + 2 - size_bytes
                     break
                 args.append(data[end + 1 : stop])
-                at = stop + 2
-                left -= 1
-                if not left:
-                    found.append(self._end_oversized() if self.oversized else args)
+                offset = stop + 2
+                remaining -= 1
+                if not remaining:
+                    commands.append(self._end_oversized() if self.oversized else args)
                     args = []
-            elif heads >= _HEADS_AT_ONCE_MAX:
+            elif headers >= _HEADERS_PER_FEED_MAX:
                 self._missing_bytes, self.has_more = 0, True
                 break
-            elif data[at] == _ARRAY:
-                heads += 1
-                left = max(0, _number(data[at + 1 : end - 1], _MULTIBULK_MAX, "multibulk"))
-                at = end + 1
+            elif data[offset] == _ARRAY:
+                headers += 1
+                remaining = max(0, _parse_length(data[offset + 1 : end - 1], _MULTIBULK_MAX, "multibulk"))
+                offset = end + 1
             else:
-                line = data[at:end].strip()
+                line = data[offset:end].strip()
                 has_quotes = b'"' in line or b"'" in line
-                heads += _HEADS_PER_LINE + has_quotes * len(line) // 2
-                words = _words(line) if has_quotes else line.split()
-                if words and words[0].upper() in _OF_BROWSERS:
-                    raise NotRedis("unexpected HTTP request, possibly from a browser")
+                headers += _INLINE_COST + has_quotes * len(line) // 2
+                words = _split_inline(line) if has_quotes else line.split()
+                if words and words[0].upper() in _HTTP_MARKERS:
+                    raise ProtocolError("unexpected HTTP request, possibly from a browser")
                 if words:
-                    found.append(words)
-                at = end + 1
-        self._args, self._left = args, left
-        if at < size_bytes:
-            self._parts = [data[at:]]
+                    commands.append(words)
+                offset = end + 1
+        self._args, self._remaining_args = args, remaining
+        if offset < size_bytes:
+            self._parts = [data[offset:]]
 
-    def _size(self, text: bytes) -> int:
+    def _parse_bulk_length(self, text: bytes) -> int:
         """Parse an argument's length, and flag the command if it is oversized. Raises `ProtocolError`."""
-        size_bytes = _number(text, _BULK_BYTES_MAX, "bulk")
+        size_bytes = _parse_length(text, _BULK_BYTES_MAX, "bulk")
         if size_bytes > ARGUMENT_BYTES_MAX:
             self.oversized = self.oversized or too_long(size_bytes)
         return size_bytes
 
 
-def _number(text: bytes, most: int, kind: str) -> int:
+def _parse_length(text: bytes, limit: int, kind: str) -> int:
     """Parse the length of a bulk string or array. Raises `ProtocolError`."""
     try:
-        number = integer(text)
+        length = integer(text)
     except CommandError:
-        number = most + 1
-    if number > most or (number < 0 and kind == "bulk"):
-        raise NotRedis(f"invalid {kind} length")
-    return number
+        length = limit + 1
+    if length > limit or (length < 0 and kind == "bulk"):
+        raise ProtocolError(f"invalid {kind} length")
+    return length
 
 
-def _words(line: bytes) -> Command:
+def _split_inline(line: bytes) -> Command:
     """Split an inline command into arguments, following Redis's rules for quotes and escapes."""
     words: Command = []
-    at = 0
-    while at < len(line):
-        if line[at : at + 1].isspace():
-            at += 1
+    offset = 0
+    while offset < len(line):
+        if line[offset : offset + 1].isspace():
+            offset += 1
             continue
         word = bytearray()
         quote = b""
-        while at < len(line):
-            byte = line[at : at + 1]
-            at += 1
+        while offset < len(line):
+            byte = line[offset : offset + 1]
+            offset += 1
             if quote:
-                if byte == b"\\" and at < len(line) and (quote == b'"' or line[at : at + 1] == b"'"):
-                    escaped, at = _escaped(line, at) if quote == b'"' else (b"'", at + 1)
+                if byte == b"\\" and offset < len(line) and (quote == b'"' or line[offset : offset + 1] == b"'"):
+                    escaped, offset = _parse_escape(line, offset) if quote == b'"' else (b"'", offset + 1)
                     word += escaped
                 elif byte == quote:
-                    if at < len(line) and not line[at : at + 1].isspace():
-                        raise NotRedis("unbalanced quotes in request")
+                    if offset < len(line) and not line[offset : offset + 1].isspace():
+                        raise ProtocolError("unbalanced quotes in request")
                     quote = b""
                     break
                 else:
@@ -228,7 +228,7 @@ def _words(line: bytes) -> Command:
             else:
                 word += byte
         if quote:
-            raise NotRedis("unbalanced quotes in request")
+            raise ProtocolError("unbalanced quotes in request")
         words.append(bytes(word))
     return words
 
@@ -236,11 +236,11 @@ def _words(line: bytes) -> Command:
 _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
-def _escaped(line: bytes, at: int) -> tuple[bytes, int]:
+def _parse_escape(line: bytes, offset: int) -> tuple[bytes, int]:
     """Decode the escape sequence that follows a backslash. Return the byte and the next offset."""
-    if line[at : at + 1] == b"x":
+    if line[offset : offset + 1] == b"x":
         try:
-            return bytes([int(line[at + 1 : at + 3], 16)]), at + 3
+            return bytes([int(line[offset + 1 : offset + 3], 16)]), offset + 3
         except ValueError:
-            return b"x", at + 1
-    return _ESCAPES.get(line[at : at + 1], line[at : at + 1]), at + 1
+            return b"x", offset + 1
+    return _ESCAPES.get(line[offset : offset + 1], line[offset : offset + 1]), offset + 1

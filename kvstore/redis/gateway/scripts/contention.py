@@ -59,7 +59,7 @@ class Pipeline(Protocol):
     def join(self, most: int) -> None:
         """Add up to `most` scripts that have come by now."""
 
-    def put_back(self) -> None:
+    def unbatch(self) -> None:
         """Remove all parts. They run later, one by one."""
 
 

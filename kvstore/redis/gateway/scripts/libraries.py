@@ -15,7 +15,7 @@ from msgspec import DecodeError, Struct, msgpack
 from kvstore.client.client import Client
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Put, unchanged
-from kvstore.redis.gateway.cluster.store import LEFT_MIN_S, GatewayBusy, Store
+from kvstore.redis.gateway.cluster.store import REMAINING_MIN_S, GatewayBusy, Store
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.system.timing.backoff import backoff_s
@@ -68,7 +68,7 @@ class Libraries:
             if (await store.client.txn([unchanged(self._key, revision)], [put], timeout=_left_s(until))).succeeded:
                 return
             attempt += 1
-            await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, store.chance.random()))
+            await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, store.rng.random()))
 
     async def replace(self, store: Store, libraries: list[Library], until: float) -> None:
         """Replace all libraries, even if their record is damaged."""
@@ -109,6 +109,6 @@ def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, F
 
 def _left_s(until: float) -> float:
     left_s = until - asyncio.get_running_loop().time()
-    if left_s < LEFT_MIN_S:
+    if left_s < REMAINING_MIN_S:
         raise GatewayBusy("its time was used up by loading code, or by others that changed the libraries meanwhile")
     return left_s

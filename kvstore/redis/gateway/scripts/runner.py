@@ -44,8 +44,15 @@ from kvstore.protocol.model import EFFECTS, Block, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import Cursors
 from kvstore.redis.gateway.cluster.pages import Snapshot
-from kvstore.redis.gateway.cluster.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
-from kvstore.redis.gateway.cluster.timing import wait_for_time
+from kvstore.redis.gateway.cluster.store import (
+    NO_REVISION,
+    REMAINING_MIN_S,
+    Store,
+    error_reply,
+    not_run,
+    rejection_reply,
+)
+from kvstore.redis.gateway.cluster.timing import wait_for_turn
 from kvstore.redis.gateway.scripts.contention import Batch, Line, Lines, ScriptRun
 from kvstore.redis.gateway.scripts.libraries import Libraries, Library
 from kvstore.redis.gateway.scripts.lua_values import decoded
@@ -126,7 +133,7 @@ class Runner:
 
     async def _read(self, run: ScriptRun) -> None:
         """Do a run that only reads. It reads a snapshot, so it needs no intent, and no writer can make it run again."""
-        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts, is_snapshot=True)
+        task = Run(self._store.root, self._store.rng.getrandbits(62), run.parts, is_snapshot=True)
         until = asyncio.get_running_loop().time() + _READ_S
         outcome, revision = await self._on_snapshot(task, until, _READ_IN_SANDBOX_S)
         if isinstance(outcome, Done):
@@ -138,7 +145,7 @@ class Runner:
         """Do a task on the keys as they are now. Return its outcome, and the revision of this moment."""
         snapshot = Snapshot(self._store)
         try:
-            await snapshot.begin()
+            await snapshot.open()
         except (KvError, CommandError) as failure:
             return Failed(error_reply(failure) if isinstance(failure, KvError) else error(failure.text)), NO_REVISION
         outcome = await self._carry_out(task, until, limit_s, snapshot)
@@ -168,18 +175,18 @@ class Runner:
     async def _work(self, line: Line) -> None:
         loop, worker = asyncio.get_running_loop(), line.worker
         assert worker is not None
-        intent = WriteIntent(self._store.client, self._store.chance, self._lines.note_need)
+        intent = WriteIntent(self._store.client, self._store.rng, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
                 if self._store.account in self._time.waiting:  # here it holds neither an intent nor a sandbox
-                    await wait_for_time(self._time, self._store.account)
+                    await wait_for_turn(self._time, self._store.account)
                     continue
                 if line.contested:
                     await self._acquire_intent(line, intent)
                 runs = []
                 for run in line.take():
-                    if run.until - loop.time() < LEFT_MIN_S:
-                        run.on_reply(self._store.with_cause(_LATE), NO_REVISION)
+                    if run.until - loop.time() < REMAINING_MIN_S:
+                        run.on_reply(self._store.with_root_cause(_LATE), NO_REVISION)
                     else:
                         runs.append(run)
                 if runs:
@@ -197,7 +204,9 @@ class Runner:
             async with self._sandboxes.lent(self._store.caller, first.until):
                 pass
         left_s = first.until - asyncio.get_running_loop().time()
-        await intent.take(self._lines.wanted(line), min(_INTENT_WAIT_S, left_s / 2 - LEFT_MIN_S), first.lost_s or 0)
+        await intent.take(
+            self._lines.wanted(line), min(_INTENT_WAIT_S, left_s / 2 - REMAINING_MIN_S), first.lost_s or 0
+        )
 
     async def _run(self, line: Line, runs: list[ScriptRun], intent: WriteIntent) -> None:
         """Do runs together. Reply to them, or put them back into their lines."""
@@ -206,7 +215,7 @@ class Runner:
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
         may_follow = lost_s is None and began >= self._follows_from and not any(run.watched for run in runs)
         may_grow = not runs[0].runs_alone and until >= began + _GROWS_LEFT_S
-        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, may_grow)
+        task = Run(self._store.root, self._store.rng.getrandbits(62), parts, may_follow, may_grow)
         batch = Batch(line, runs)
         limit_s = _ALONE_S if len(parts) == 1 else TOGETHER_S
         for _ in range(_RUNS_PER_INTENT_MAX):
@@ -255,7 +264,7 @@ class Runner:
                 _separate(runs)
             self._again(await self._without_aborted(runs), at_end=is_listing)
         elif reply[:1].isalpha():  # refused: nothing has changed
-            self._fail(runs, refusal(reply), revision)
+            self._fail(runs, rejection_reply(reply), revision)
         elif revision == NO_REVISION:
             for run in runs:
                 run.on_reply(reply, revision)
@@ -266,7 +275,7 @@ class Runner:
                 run.on_reply(b"".join([next(replies) for _ in run.parts]), revision)
 
     async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], intent: WriteIntent) -> tuple[bytes, int]:
-        """Have the store write or check what runs have done. Returns what `Store.ask` does."""
+        """Have the store write or check what runs have done. Returns what `Store.execute` does."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
@@ -275,13 +284,13 @@ class Runner:
             return await self._store.commit(block, intent, until)
         if not done.is_confirmed or len(watched) > len(done.watched) or intent.keys:
             # Make sure that all reads are of one moment, and that they are not old.
-            return await self._store.ask(block, writes=False, until=until)
+            return await self._store.execute(block, writes=False, until=until)
         return b"", 0
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Reply to a run that has changed nothing with an error. If there are several, let each of them run alone."""
         if len(runs) == len(runs[0].parts) == 1:
-            runs[0].on_reply(self._store.with_cause(reply), revision)
+            runs[0].on_reply(self._store.with_root_cause(reply), revision)
             return
         _separate(runs)
         self._again(runs)
@@ -304,7 +313,7 @@ class Runner:
         for database in sorted({one.database for one in watched}):
             some = [one for one in watched if one.database == database]
             block = Block(database, 3, ((b"_REVISIONS", *[one.key for one in some]),))
-            reply, _ = await self._store.ask(block, writes=False, until=until)
+            reply, _ = await self._store.execute(block, writes=False, until=until)
             if reply[:1] == b"*":
                 revisions = map(int, reply.split(b":")[1:])
                 changed += [one for one, revision in zip(some, revisions, strict=True) if one.revision != revision]
@@ -323,7 +332,7 @@ class Runner:
         return left
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
-        reply, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
+        reply, _ = await self._store.execute(Block(0, 3, (), watched), writes=False, until=until)
         return reply != block_replies.CHANGED
 
     async def _carry_out(
@@ -346,10 +355,10 @@ class Runner:
 
         try:
             if batch is None:
-                await wait_for_time(time, account)
+                await wait_for_turn(time, account)
             async with self._sandboxes.lent(self._store.caller, until) as sandbox:
                 left_s = until - loop.time()
-                if left_s < LEFT_MIN_S:
+                if left_s < REMAINING_MIN_S:
                     return Failed(_LATE)
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 began = time.now()
@@ -368,11 +377,11 @@ class Runner:
             assert batch is not None, "no other task may grow"
             return batch.grow(_GROWS_LEFT_S)
         if question.kind == "store" and isinstance(source, Snapshot):
-            return await source.ask(question.database, 3, question.commands)
+            return await source.execute(question.database, 3, question.commands)
         if question.kind == "store":
             assert isinstance(source, WriteIntent), "a check reads nothing"
             block = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
-            return await self._store.read_in(source, block, until)
+            return await self._store.read_with_intent(source, block, until)
         if question.kind == "name":
             return self._cursors.to_name(self._store.caller, question.args[0])
         if question.kind == "number":
@@ -390,7 +399,7 @@ def _separate(runs: list[ScriptRun]) -> None:
     for run in runs:
         run.runs_alone = True
         if run.pipeline is not None:
-            run.pipeline.put_back()
+            run.pipeline.unbatch()
 
 
 def _only_reads(name: bytes) -> bool:

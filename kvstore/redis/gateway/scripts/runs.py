@@ -20,7 +20,7 @@ from kvstore.protocol.model import AT, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
-from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, refusal
+from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, rejection_reply
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Calls, Hints
@@ -465,7 +465,7 @@ def _replies(reply: bytes, count: int) -> list[Any]:
     if reply == block_replies.TOO_LARGE:
         raise TooLarge
     if reply[:1].isalpha():
-        raise Denied(decoded(refusal(reply)[1:].rstrip()))
+        raise Denied(decoded(rejection_reply(reply)[1:].rstrip()))
     reader = hiredis.Reader()
     reader.feed(_unless_error(reply))
     return [reader.gets() for _ in range(count)]

@@ -38,7 +38,7 @@ def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.backend.Backend.now", iter(range(1_000_000)).__next__)
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.QUEUE_MAX", 10)
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection._TOGETHER_MAX", 20)
-    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADS_AT_ONCE_MAX", 60)
+    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADERS_PER_FEED_MAX", 60)
 
 
 @asynccontextmanager
@@ -144,10 +144,10 @@ async def test_closed_connections_keep_their_places_until_their_commands_have_ru
         for line in lines:
             line.offer(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)
             line.close()
-        await until(lambda: connections.places.total == 4)
+        await until(lambda: connections.slots.total == 4)
         await until(lambda: len(connections.by_id) == 1)
         assert await other.run("GET", "n") == b"300"
-        assert (connections.places.total, connections.memory.total, connections.memory_of_strangers.total) == (1, 0, 0)
+        assert (connections.slots.total, connections.memory.total, connections.anonymous_memory.total) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "the close is behind unread commands"])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.rights import Permission
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
 
@@ -24,11 +24,11 @@ ARGUMENTS = {
 }
 
 
-def declared() -> list[tuple[list[bytes], Right]]:
+def declared() -> list[tuple[list[bytes], Permission]]:
     """Return a call of each command and subcommand, with its right."""
     found = []
     for name, one in HANDLERS.items():
-        if isinstance(one.needs, Right):
+        if isinstance(one.needs, Permission):
             found.append(([name, *ARGUMENTS.get(name, "0 " * (abs(one.count) - 1)).encode().split()], one.needs))
         else:
             found += [([name, *what.split()], right) for what, right in one.needs.items()]
@@ -36,17 +36,17 @@ def declared() -> list[tuple[list[bytes], Right]]:
 
 
 async def test_a_stranger_and_a_key_without_rights_run_only_harmless_commands(tmp_path: Path) -> None:
-    harmless = {args[0].decode() for args, right in declared() if right in (Right.NONE, Right.LOGIN)}
+    harmless = {args[0].decode() for args, right in declared() if right in (Permission.NONE, Permission.LOGIN)}
     assert harmless == set(HARMLESS.split())
     async with closed_gateway(tmp_path) as (gateway, _):
         stranger, line = Line(gateway), await logged_in(gateway, "none")
         for args, right in declared():
-            if right is not Right.NONE:
+            if right is not Permission.NONE:
                 assert (await stranger.run(*args)).startswith("NOAUTH"), args
             if args == [b"EXEC"]:
                 await line.run("MULTI")
                 await line.run("GET", "a")
-            if right not in (Right.NONE, Right.LOGIN):
+            if right not in (Permission.NONE, Permission.LOGIN):
                 assert str(await line.run(*args)).startswith("NOPERM"), args
         assert not gateway.backend.texts.count
 
@@ -58,7 +58,7 @@ async def test_a_subcommand_without_a_declaration_is_refused(tmp_path: Path, mon
     monkeypatch.setitem(HANDLERS, b"NEW", HANDLERS[b"ROLE"])  # so that it is removed at the end
     with pytest.raises(TypeError, match="needs"):
         handler("NEW", -1)  # type: ignore[call-arg]
-    handler("NEW", -1, {b"KNOWN": Right.LOGIN})(run)
+    handler("NEW", -1, {b"KNOWN": Permission.LOGIN})(run)
     async with closed_gateway(tmp_path) as (gateway, _):
         line = await logged_in(gateway, "ops")
         assert await line.run("NEW", "known") == b"ran"

@@ -80,7 +80,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
     await redis.run((b"HELLO", protocol), (b"MSET", *pairs), (b"HSET", b"h", *pairs), (b"ZADD", b"z", *pairs))
     await redis.run((b"SADD", b"s", *KEYS), (b"RPUSH", b"l", *KEYS))
     monkeypatch.setattr(pages, "COUNT_MAX", 128)
-    ask = pages.Snapshot.ask
+    ask = pages.Snapshot.execute
     changes: list[tuple[bytes, ...]] = []
 
     async def disturbed(*arguments: object) -> bytes:

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX, Command, Oversized, Requests
+from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX, Command, Oversized, RequestParser
 
 
 def _array(*args: bytes) -> bytes:
@@ -19,7 +19,7 @@ def test_commands_are_the_same_however_the_bytes_arrive() -> None:
     commands: list[Command] = [[b"SET", b"a", chance.randbytes(size)] for size in (0, 1, 2, 70, 5000) for _ in range(3)]
     data = b"\r\n*0\r\n*-10\r\n" + b"".join(_array(*args) for args in commands) + b"GET 'a b'\r\n" + _array(b"PING")
     for most in (1, 7, 100, 4000, len(data)):
-        requests, found, at = Requests(), list[Command](), 0
+        requests, found, at = RequestParser(), list[Command](), 0
         while at < len(data):
             size = chance.randint(1, most)
             found += requests.feed(data[at : at + size])
@@ -47,7 +47,7 @@ def test_commands_are_the_same_however_the_bytes_arrive() -> None:
     ],
 )
 def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None:
-    requests = Requests()
+    requests = RequestParser()
     assert requests.feed(_array(b"PING") + data) == [[b"PING"]]
     assert requests.error == f"ERR Protocol error: {error}"
     assert requests.feed(_array(b"FLUSHALL")) == []
@@ -69,7 +69,7 @@ def test_a_command_that_is_too_large_is_not_kept(
     whole = _array(b"PING") + _array(*args)
     data = whole + _array(b"PING")
     for cuts in (range(0, len(data), 250_001), *[(0, 100, len(whole) + more) for more in (-2, -1, 0, 1)]):
-        requests, found = Requests(), list[Command]()
+        requests, found = RequestParser(), list[Command]()
         for begin, end in pairwise([*cuts, len(data)]):
             found += requests.feed(data[begin:end])
             assert requests.held_bytes < held_max or isinstance(cuts, tuple)

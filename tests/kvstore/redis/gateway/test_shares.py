@@ -19,7 +19,7 @@ from kvstore.protocol.model import BLOCK_BYTES_MAX
 from kvstore.redis.gateway.cluster.cursors import Cursors
 from kvstore.redis.gateway.connections.connection import Connection
 from kvstore.redis.gateway.gateway import Gateway
-from kvstore.redis.gateway.resp.requests import Requests
+from kvstore.redis.gateway.resp.requests import RequestParser
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import shares_of
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
@@ -120,7 +120,7 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
             line.offer(b"AUTH first wrong\r\n" + large)
         assert sum(not line.is_closed for line in lines) <= 60
         await logged_in(gateway, "first")
-        await until(lambda: all(line.is_closed for line in lines) and not gateway.connections.memory_of_strangers.total)
+        await until(lambda: all(line.is_closed for line in lines) and not gateway.connections.anonymous_memory.total)
 
         line = Line(gateway)
         rest = line.offer(_encode((b"AUTH", b"first", SECRET.encode())) + large)
@@ -133,7 +133,7 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
 async def test_countless_short_lines_take_several_loop_iterations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADS_AT_ONCE_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADERS_PER_FEED_MAX", 20)
     async with closed_gateway(tmp_path) as (gateway, _):
         client = await logged_in(gateway, "first")
         client.offer(line * 100 + b"ECHO end\r\n")
@@ -153,7 +153,7 @@ async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> Non
 
 
 def test_a_command_of_many_large_arguments_is_refused_early() -> None:
-    requests, argument = Requests(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
+    requests, argument = RequestParser(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
     data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
     for at in range(0, len(data), 1000):
         requests.feed(data[at : at + 1000])

@@ -15,7 +15,7 @@ from kvstore.client.transport.call import Call, Dispatcher
 from kvstore.client.transport.session import FollowedCall
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
-from kvstore.redis.gateway.cluster.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
+from kvstore.redis.gateway.cluster.store import IN_FLIGHT_MAX, NO_REVISION, NOT_RUN, Store
 from kvstore.redis.gateway.commands import blocking
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import until
@@ -46,14 +46,14 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     now = asyncio.get_running_loop().time()
 
     async def ask(name: bytes, seconds: float) -> asyncio.Task[tuple[bytes, int]]:
-        task = asyncio.create_task(store.ask(block(name), writes=True, until=now + seconds))
+        task = asyncio.create_task(store.execute(block(name), writes=True, until=now + seconds))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return task
 
-    first, *_ = [await ask(b"%d" % number, 60) for number in range(UNDER_WAY_MAX)]
+    first, *_ = [await ask(b"%d" % number, 60) for number in range(IN_FLIGHT_MAX)]
     late, in_time = await ask(b"late", 0.1), await ask(b"in time", 30)
-    assert len(client.sent) == UNDER_WAY_MAX
+    assert len(client.sent) == IN_FLIGHT_MAX
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
     response, revision = await late
@@ -156,7 +156,7 @@ async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_a
 
 @pytest.mark.parametrize("null", [b"*-1\r\n", b"_\r\n"])
 def test_a_late_pop_that_found_nothing_has_nothing_to_put_back(null: bytes) -> None:
-    assert blocking._opposite([b"BLPOP", b"jobs", b"0"], null) == []
+    assert blocking._undo_command([b"BLPOP", b"jobs", b"0"], null) == []
 
 
 @pytest.mark.parametrize("arrives", [True, False])
@@ -243,7 +243,7 @@ async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_sc
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
     script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     with mock.patch(
-        "kvstore.redis.gateway.scripts.runner.LEFT_MIN_S", 60
+        "kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60
     ):  # as if each script had waited for all its time
         with gateway.connected() as redis:
             assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"

@@ -224,9 +224,9 @@ local function read_all(text, limit, offset)
     elseif offset > #text then
         fail('Start offset ' .. offset .. ' greater than input length ' .. #text .. '.')
     end
-    local has_place = limit ~= 0 or offset ~= 0
-    limit = has_place and limit or RESULTS_MAX + 1
-    local found, count, at = {}, has_place and 1 or 0, offset + 1
+    local has_slot = limit ~= 0 or offset ~= 0
+    limit = has_slot and limit or RESULTS_MAX + 1
+    local found, count, at = {}, has_slot and 1 or 0, offset + 1
     while at <= #text and limit > 0 do
         count = count + 1
         found[count], at = read(text, at, 0)
@@ -235,7 +235,7 @@ local function read_all(text, limit, offset)
             fail(TOO_MANY)
         end
     end
-    if has_place then
+    if has_slot then
         found[1] = at > #text and -1 or at - 1
     end
     return unpack(found, 1, count)

@@ -243,7 +243,7 @@ def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_lon
 def test_turns_are_taken_for_as_long_as_they_are_needed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contention, "_QUIET_S", 0.03)
     own = world.gateway()
-    lines = own.backend.runner_of(own.backend.own)._lines
+    lines = own.backend.runner_for(own.backend.own)._lines
     world.loop("push", own, PUSH)
     world.loop("pop", own, POP)
     world.cluster.until(lambda: lines._lines)
