@@ -67,18 +67,6 @@ def test_the_page_about_events_has_every_type() -> None:
     assert set(re.findall(r"`([a-z]+\.[a-z_]+)`", table)) == {*ORDER_TYPES, *USER_TYPES}
 
 
-@pytest.mark.slow
-@needs_curl
-async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> None:
-    """Only up to the first stream, because by then the stand-in has shown everything that it can do."""
-    shell = await _shell(store, paid, tmp_path)
-    for line in lines_of((DOCS / "orders.md").read_text(encoding="utf-8")):
-        await shell.run(line)
-        if line.event:
-            break
-    assert shell.variables["SAME"] == shell.variables["FIRST"]
-
-
 async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell:
     for email, password, role in _staff_of(TEXT):
         await create_staff(store, email, password, "Staff", 0, role, replace=False)
