@@ -1,1 +1,1 @@
-"""Runs Lua scripts in sandboxes, on a copy of the records, and commits their writes. Begin with `runner.py`."""
+"""Lua scripts, which run in sandboxes on a copy of the records and then commit. Start with `runner.py`."""

@@ -1,20 +1,19 @@
-"""A copy of records, on which scripts run before their changes go to the store.
+"""The working copy of the records on which scripts run before their changes are committed.
 
-The copy notes the revision of each key that was read. The changes take effect only if all these keys are unchanged by
-then, so a script that saw old records runs again. The copy is a `View` (`kvstore/redis/storage/view.py`), and is used
-in a sandbox.
+The copy is a `View` (`kvstore/redis/storage/view.py`) that lives in a sandbox. It tracks the revision of every key
+read. The commit succeeds only if all those keys are unchanged, so a script that saw stale records is retried.
 
-A request to the store takes as long as fifty commands. So the copy gets many records with each:
+A request to the store costs as much as fifty commands, so records are fetched in bulk:
 
-1. The first request brings the keys that the scripts have declared, and the ends of their lists and sorted sets.
-2. If a command misses a record that is probably there, the script waits. The request also brings the records that it
-   may need next: a page of members, or those that `hints.py` names. So a script that deletes the 20,000 keys which a
-   set names needs about ten requests.
-3. If it misses any other record, the copy **guesses** that there is none, and the script goes on. Later, one request
-   checks all guesses. If one was wrong, the scripts run again from their beginning, on all that the copy has by then.
+1. The first request loads the declared keys and both ends of their lists and sorted sets.
+2. On a cache miss for a record that probably exists, the script waits. The same request prefetches a page of members or
+   the records predicted by `hints.py`. Deleting 20,000 keys listed in a set thus takes about ten requests.
+3. On any other miss, the copy **guesses** that the record is absent and the script continues. A later request verifies
+   all guesses. If any was wrong, the scripts restart with everything fetched so far.
 
-Nothing of a run with a wrong guess counts: no reply, no change, no error. Such a run may ask for a key that the client
-may not read. The store refuses that as always, and the script gets the error only if it really reads this key.
+The replies, changes and errors of an attempt with a wrong guess are all discarded. Such an attempt may request a key
+that the client may not read. The store denies it as usual, but the script sees the error only if it still reads that
+key with correct data.
 """
 
 from __future__ import annotations
@@ -38,50 +37,52 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
 # The first pages of a table are small, because most commands stop early.
 _PAGE_MIN, _PAGE_MAX = 64, 8192
-# The records that one request asks for, and the size of their keys. A node reads them in some tens of milliseconds.
+# Limits on the number of records and total key size per request, which a node reads in tens of milliseconds.
 _ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
-# If a reply was smaller than this, one of twice the size fits into a result.
+# After a reply smaller than this, the request size can safely be doubled.
 _SMALL_REPLY_BYTES = 384 * 1024
-# Records that a script may never read are fetched only up to this size at a time.
+# Limit per fetch on speculative records, which the script may never read.
 _SPARE_BYTES_MAX = 4 * 1024 * 1024
-# A request takes as long as about this many more records in a page.
+# One request costs about as much as this many extra records in a page.
 _RECORDS_PER_REQUEST = 256
-# Four times the budget of a node. More work would not end before the client gives up.
+# Four times a node's budget. More work would not finish before the client times out.
 _STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
 # The gateway also runs reads whose replies are too large for a node, such as HGETALL of a million fields.
 _WORK_US_MAX = 10 * WORK_US_MAX
 # A request to the store takes about as long as this much counted work.
 _REQUEST_US = 1000
-# A script that reads random keys would guess wrong for ever. Others need a run for each key in a chain.
+# A script that reads random keys would guess wrong forever. Others need one retry per key in a chain of lookups.
 _RUNS_MAX = 12
-# A scan mostly finds something. So it is guessed to be empty only in a script that has waited for this many pages.
+# Ranges are rarely empty, so guess that one is only after waiting for this many pages.
 _PAGES_WAITED_FOR = 8
 _ID_BYTES = 12
-_MADE_HERE = b"\xff" * 8  # the beginning of the id of a table that the store does not have
+_MADE_HERE = b"\xff" * 8  # marks the IDs of tables that exist only in the copy
 
 Ask = Callable[[int, list[Command]], list[Any]]
-"""Runs a block of commands that read on a database of the store, and returns their replies as hiredis reads them.
-Raises `TooLarge`, `Denied` and `RequestRefused`."""
+"""Runs read-only commands on a database and returns their replies as parsed by hiredis.
+
+Raises `TooLarge`, `Denied` or `RequestRefused`.
+"""
 
 
-class Changed(Exception):  # it says what has happened
-    """A key has changed since the copy has met it. Begin again with a new copy."""
+class Changed(Exception):
+    """A key has changed since it was fetched. Restart with a new copy."""
 
 
-class WrongGuess(Exception):  # it says what has happened
-    """The commands have not seen a record that is there. Call `Copy.begin`, and run them again."""
+class WrongGuess(Exception):
+    """A guess could not be confirmed. Call `Copy.reset` and rerun the commands."""
 
 
-class TooLarge(Exception):  # it says what has happened
-    """The reply to `Ask` does not fit into a result. Ask for less."""
+class TooLarge(Exception):
+    """The reply to a `ReadStore` call exceeds the size limit. Request fewer records."""
 
 
 class Denied(RequestRefused):
-    """The store has refused the block of `Ask` because of something in it, such as a key that needs another right."""
+    """The store rejected a read because of its contents, such as a key that the client may not access."""
 
 
 class Page(NamedTuple):
-    """The first `size` records of `[start, end)`, or the last ones. A page of keys ends with its database."""
+    """The first `size` records of `[start, end)`, or the last with `reverse`. A page never spans databases."""
 
     start: bytes
     end: bytes
@@ -90,12 +91,11 @@ class Page(NamedTuple):
 
 
 Want = bytes | Page
-"""A request can bring records by their keys, and pages."""
+"""Something to fetch: a record key or a page."""
 
 
 class _Owner(NamedTuple):
-    """The key that a table belongs to. `info` is that of a list, and `last_id` that of a stream. Both are empty for
-    other types."""
+    """The key that owns a table. `info` is set only for lists, and `last_id` only for streams."""
 
     key: WatchedKey
     info: bytes
@@ -105,35 +105,34 @@ class _Owner(NamedTuple):
 
 
 class Fetched:
-    """The records of the store, as far as they are known. A record that is known does not change during a batch.
+    """The records fetched from the store so far. A cached record never changes during a batch.
 
-    `now_ms` is the time of the store when it was asked first. `leapt_ms` is for `Shared`.
+    `now_ms` is the store's time at the first request. For `leapt_ms`, see `Shared`.
     """
 
     def __init__(self, ask: Ask, root: bytes) -> None:
         self._ask = ask
         self._root = root
         self.members = members_of(root, b"")
-        self.prefix_bytes = len(self.members) + _ID_BYTES  # of the records of one table
+        self.prefix_bytes = len(self.members) + _ID_BYTES  # length of a table's key prefix
         self.records: dict[bytes, bytes | None] = {}
-        self.revisions: dict[bytes, int] = {}  # of the keys that are there
+        self.revisions: dict[bytes, int] = {}  # existing keys only
         self.denied: dict[Want, Denied] = {}
         self.requests = self.now_ms = self.leapt_ms = 0
-        self.page_sizes: dict[bytes, int] = {}  # of the next page, by the prefix of a table or a database
-        # The starts and ends of the ranges whose records are all known, alternating.
+        self.page_sizes: dict[bytes, int] = {}  # next page size, by table or database prefix
+        # Alternating starts and ends of the fully cached ranges.
         self.bounds: list[bytes] = []
-        # The keys of these records, and those that the scripts have written. `order` sorts them in.
+        # The keys in those ranges, plus those written by scripts. `sorted_keys` merges in `unsorted` on demand.
         self._order: list[bytes] = []
         self.unsorted: list[bytes] = []
-        self._owners: dict[bytes, _Owner] = {}  # by the prefix of the members
+        self._owners: dict[bytes, _Owner] = {}  # by table prefix
 
     def clear(self) -> None:
-        """Forget all records."""
         for known in (self.records, self.revisions, self.bounds, self._order, self.unsorted, self._owners):
             known.clear()
 
     def meet(self, key: bytes) -> None:
-        """Note that a command reads the record of this key."""
+        """Hook called when a command reads a key's record."""
 
     def knows(self, key: bytes) -> bool:
         return key in self.records or bisect_right(self.bounds, key) % 2 == 1
@@ -151,17 +150,19 @@ class Fetched:
         return order
 
     def watched(self, key: bytes) -> WatchedKey:
-        """Return the database, the name and the revision of a key's record."""
+        """Return the database, name and revision for a record key."""
         number, _, name = key[len(self._root) :].partition(b"/")
         return WatchedKey(int(number), name, self.revisions.get(key, 0))
 
     def owner(self, member: bytes) -> _Owner:
-        """Return the key that the record of a member belongs to."""
+        """Return the owner of a member record."""
         return self._owners[member[: self.prefix_bytes]]
 
     def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
-        """Get some keys, and `ends` members at the ends of each list and sorted set. Call this before any command
-        runs, once for each database. Raises `Denied`."""
+        """Fetch the named keys, and `ends` members from the ends of each list and sorted set.
+
+        Call this once per database, before any command runs. Raises `Denied`.
+        """
         keys = [self._root + b"%d/%b" % (database, name) for name in names]
         if len(names) <= _ASKED_MAX and sum(map(len, names)) <= _ASKED_BYTES_MAX // 2:
             try:
@@ -176,9 +177,9 @@ class Fetched:
             raise denial
 
     def fetch(self, wants: Iterable[Want], spare: Sequence[Want] = ()) -> None:
-        """Get records and pages with few requests, and then those of `spare` unless they are very large.
+        """Fetch `targets` in few requests, followed by as much of `prefetch` as the size limit allows.
 
-        If the store refuses one, note it in `denied`, and stop there.
+        Stops at the first target that the store rejects, and records it in `denied`.
         """
         by_database: dict[int, list[Want]] = {}
         for want in (*wants, *spare):
@@ -194,7 +195,8 @@ class Fetched:
                 except TooLarge:
                     most = max(1, len(part) // 4)
                     if len(part) == 1:
-                        if isinstance(part[0], bytes) or part[0].size == 1:  # a record always fits, but not any name
+                        # One record always fits, so the key is too long.
+                        if isinstance(part[0], bytes) or part[0].size == 1:
                             self.denied[part[0]] = Denied(key_too_long().text)
                             return
                         left[0] = part[0]._replace(size=max(1, part[0].size // 4))
@@ -209,7 +211,7 @@ class Fetched:
                     most *= 2 if size_bytes < _SMALL_REPLY_BYTES else 1
 
     def _fetch_part(self, database: int, wants: list[Want]) -> int:
-        """Get records and pages with one request, and return about how many bytes they have."""
+        """Fetch `targets` in one request and return their approximate size in bytes."""
         keys, pages = list[bytes](), list[Page]()
         members: dict[WatchedKey, list[bytes]] = {}
         for want in wants:
@@ -232,14 +234,14 @@ class Fetched:
         return sum([_size_of(reply) for reply in (found, *replies) if isinstance(reply, list)])
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
-        """Get the records of keys, and run further commands with the same request. Returns the replies to both."""
+        """Fetch `keys` and run `commands` in the same request. Return all replies."""
         name_at = len(self._root + b"%d/" % database)
         replies = self._request(database, [[b"_RECORDS", *[key[name_at:] for key in keys]], *commands])
         self._add_keys(keys, replies[0][1::2], replies[0][2::2])
         return replies
 
     def _request(self, database: int, commands: list[Command]) -> list[Any]:
-        """Ask the store. The first command is `_RECORDS`."""
+        """Send one request, whose first command must be `_RECORDS`."""
         self.requests += 1
         replies = self._ask(database, commands)
         self.now_ms = self.now_ms or replies[0][0]
@@ -287,11 +289,11 @@ class Fetched:
         self._add_owner(key, decode_record(record))
 
     def _refuse_second_owner(self, first: WatchedKey) -> None:
-        """Raise the error for a key that has the table of another one."""
+        """Raise the appropriate error when a second key refers to the table owned by `first`."""
         (found,) = self._request(first.database, [[b"_RECORDS", first.key]])
-        if found[2] == first.revision:  # two keys have one table, so each further run would end here
+        if found[2] == first.revision:  # both keys really share the table, so a retry would fail too
             raise RequestRefused(DAMAGED)
-        # The key was renamed. The members that came under its old name may be old, and that name is not watched.
+        # The key was renamed. Members fetched under the old name may be stale, and that name is not watched.
         raise Changed
 
     def _add_owner(self, key: bytes, stored: Stored) -> None:
@@ -305,7 +307,7 @@ class Fetched:
             self._owners[prefix] = _Owner(self.watched(key), info, last_id, has_counts, stored.body.count)
 
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
-        """Note that these are all records of `[start, end)`."""
+        """Mark `[start, end)` as fully cached, with `keys` as its contents."""
         if start < end:
             order, bounds = self.order(), self.bounds
             low, high = bisect_left(order, start), bisect_left(order, end)
@@ -319,12 +321,12 @@ def _is_something(want: Want) -> bool:
 
 
 def _size_of(reply: list[Any]) -> int:
-    """Return about how many bytes a reply has."""
+    """Estimate the size of a reply in bytes."""
     return 8 * len(reply) + sum([len(part) for part in reply if type(part) is bytes])
 
 
 def _first_of(wants: list[Want], most: int) -> list[Want]:
-    """Return the first wants that one request can ask for: at least one, and at most `most`."""
+    """Return the leading targets that fit in one request: at least one and at most `limit`."""
     records = size_bytes = 0
     for at, want in enumerate(wants[:most]):
         records += 1 if isinstance(want, bytes) else want.size // 4 + 1  # most pages are not full
@@ -335,22 +337,22 @@ def _first_of(wants: list[Want], most: int) -> list[Want]:
 
 
 class Copy:
-    """`changes` are the records that the commands have written, or None if they have deleted them."""
+    """A writable view over a `RecordCache`. `changes` maps record keys to new values, or to None if deleted."""
 
     def __init__(self, fetched: Fetched, root: bytes) -> None:
         self._fetched = fetched
         self._root = root
-        self._own = root + b"*"  # the beginning of all records that are not keys
+        self._own = root + b"*"  # prefix of every record that is not a Redis key
         self._made_here = fetched.members + _MADE_HERE
         self._expected: dict[bytes, None] = {}
-        self._waits: Counter[bytes] = Counter()  # by the prefix of a table
+        self._waits: Counter[bytes] = Counter()  # by table prefix
         self._misses = self._pages = self._wasted_us = 0
         self.runs = 0
-        """How often the commands had to run again."""
+        """The number of restarts caused by wrong guesses."""
         self.begin(may_guess=False)
 
     def begin(self, *, may_guess: bool) -> None:
-        """Forget what the commands have read and changed. The records of the store stay."""
+        """Discard the reads and changes of the last attempt, but keep the cached records."""
         self._may_guess = may_guess and self.runs < _RUNS_MAX
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
@@ -368,30 +370,30 @@ class Copy:
 
     @property
     def has_new_table(self) -> bool:
-        """Whether a table has got an id here. The store will choose another one."""
+        """Whether a table was given a provisional ID, which will differ from the one that the store assigns."""
         return bool(self._ids)
 
     def relied_on(self) -> list[bytes]:
-        """Return the records of the keys that were read, and the records that are guessed to be absent.
+        """Return the record keys that were read or guessed to be absent.
 
-        A range that is guessed to be empty is checked first. Raises what `check_guesses` raises.
+        If a range was guessed to be empty, `check_guesses` is called first and may raise.
         """
         if any(type(one) is Page for one in self._guessed):
             self.check_guesses()
         return [*self._read, *[one for one in self._guessed if type(one) is bytes]]
 
     def expect(self, database: int, names: Iterable[bytes]) -> None:
-        """Name keys that are probably there, and needed. If a command misses one of them, all are fetched."""
+        """Register keys that probably exist and will be read. A miss on any of them fetches them all."""
         prefix = self._root + b"%d/" % database
         self._expected.update(dict.fromkeys([prefix + name for name in names]))
 
     def check_guesses(self) -> None:
-        """Return if all guesses so far were right. Raises `WrongGuess`, `Changed` and `RequestRefused`."""
+        """Verify all outstanding guesses. Raises `WrongGuess`, `Changed` or `RequestRefused`."""
         if self._guessed:
             self._wait_for(())
 
     def check_old_guesses(self) -> None:
-        """Check the guesses if the commands have made no new one for long. After a wrong one, a loop may never end."""
+        """Verify the guesses if none has been added for a while, since a wrong one can cause an infinite loop."""
         if self._guessed and self.work.done_us > self._check_at_us:
             self._wait_for(())
 
@@ -428,7 +430,7 @@ class Copy:
                     return
             order = fetched.order()
             first, stop = bisect_left(order, low), bisect_left(order, high)
-            if stop - first > _PAGE_MIN:  # most commands stop early, and `order` may change between two records
+            if stop - first > _PAGE_MIN:  # most commands stop early, and the keys may change between yields
                 first, stop = (stop - _PAGE_MIN, stop) if reverse else (first, first + _PAGE_MIN)
                 low, high = (order[first], high) if reverse else (low, order[stop])
             for key in reversed(order[first:stop]) if reverse else order[first:stop]:
@@ -446,7 +448,7 @@ class Copy:
         self.changes[key] = None
 
     def new_id(self) -> bytes:
-        # The store chooses another one. Here it only has to differ from all others.
+        # This ID only has to be unique within the copy. The store assigns the real one.
         self._ids += 1
         return _MADE_HERE + self._ids.to_bytes(4, "big")
 
@@ -456,23 +458,23 @@ class Copy:
         if self._steps > _STEPS_MAX or self._spent_bytes > _SPENT_BYTES_MAX:
             raise RequestRefused(f"ERR {TooMuchWork.message}")
 
-    # --- records that are not known yet -------------------------------------------------------------------------------
+    # --- cache misses -------------------------------------------------------------------------------------------------
 
     def _miss(self, key: bytes) -> None:
-        """Get a record, or guess that there is none."""
+        """Fetch a record, or guess that it is absent."""
         fetched = self._fetched
         if key.startswith(self._own):
             if not key.startswith(fetched.members) or key.startswith(self._made_here):
-                return  # such as the settings, which change nothing here
+                return  # a new table, or a record that is irrelevant here, such as the settings
             owner = fetched.owner(key)
-            if owner.has_counts and key.startswith(NODE, fetched.prefix_bytes):  # a node of the index, so it is there
+            if owner.has_counts and key.startswith(NODE, fetched.prefix_bytes):  # index nodes always exist
                 self._need(key)
             elif info := owner.info:
                 first, end = elements.bounds(info)
                 row = key[: -len(first)]
-                if not row + first <= key < row + end:  # a list has nothing beyond its ends
+                if not row + first <= key < row + end:  # outside the list's bounds
                     return
-                size = self._page_size(key)  # the neighbours of an element will be next
+                size = self._page_size(key)  # neighbouring elements are likely to be read next
                 self._wait_for([Page(key, row + end, False, size), Page(row + first, key, True, size)])
             elif owner.last_id and is_entry_after(name_in(key[fetched.prefix_bytes :]), owner.last_id):
                 return
@@ -486,7 +488,7 @@ class Copy:
             self._need(key)
 
     def _miss_page(self, start: bytes, end: bytes, reverse: bool, *, may_guess: bool) -> bool:
-        """Get a page of a range. Returns False if the range is guessed to be empty instead."""
+        """Fetch a page of a range. Return False if the range is guessed to be empty instead."""
         is_table = start.startswith(self._own)
         may_guess = may_guess and is_table and self._pages >= _PAGES_WAITED_FOR
         if may_guess and self._guess(Page(start, end, reverse, _PAGE_MIN)):
@@ -496,22 +498,22 @@ class Copy:
         return True
 
     def _prefix_of(self, key: bytes) -> bytes:
-        """Return the prefix of the table or the database that a record is in."""
+        """Return the prefix of the table or database that contains a record."""
         return key[: self._fetched.prefix_bytes if key.startswith(self._own) else key.index(b"/", len(self._root)) + 1]
 
     def _page_size(self, key: bytes) -> int:
         return self._fetched.page_sizes.get(self._prefix_of(key), _PAGE_MIN)
 
     def _guess(self, want: Want) -> bool:
-        """Guess that there is nothing. Returns False if it is better to wait for the store."""
+        """Guess that `target` is absent or empty. Return False if it should be fetched instead."""
         if want in self._guessed:
             return True
         self._misses += 1
         done_us = self.work.done_us
-        # The runs that are thrown away must not take much more time than a request for each miss would. And a script
-        # that has done much already may not have the time to run twice.
+        # Discarded attempts must not cost much more than one request per miss would. A script that has already done a
+        # lot of work may also lack the time to run twice.
         is_too_dear = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
-        # A loop that looks for the first key that is there would make guesses for ever.
+        # A loop that searches for the first existing key would otherwise guess forever.
         is_enough = len(self._guessed) >= 256 + 4 * len(self._fetched.records)
         if not self._may_guess or is_too_dear or is_enough or want in self._fetched.denied:
             return False
@@ -520,11 +522,11 @@ class Copy:
         return True
 
     def _need(self, want: Want) -> None:
-        """Ask for something that a command waits for. Raises `Denied` if the store refuses it."""
+        """Fetch a target that a command is waiting for. Raises `Denied` if the store rejects it."""
         denied = self._fetched.denied
         key, spare = want if isinstance(want, bytes) else want.start, []
         if key.startswith(self._own):
-            # If the requests for a table have taken as long as to read all of it, read all of it, page by page.
+            # Once requests for a table have cost as much as reading all of it, prefetch the rest page by page.
             prefix = self._prefix_of(key)
             self._waits[prefix] += 1
             if self._waits[prefix] > 2 + self._fetched.owner(key).members // _RECORDS_PER_REQUEST:
@@ -537,7 +539,7 @@ class Copy:
             raise denied[want]
 
     def _wait_for(self, wants: Sequence[Want], spare: Sequence[Want] = ()) -> None:
-        """Check the guesses, and get the wants with the same request, unless the store refuses one of them."""
+        """Fetch `targets` together with all guessed records. Raises `WrongGuess` unless every guess is confirmed."""
         fetched, guessed, self._guessed = self._fetched, self._guessed, {}
         fetched.fetch([*guessed, *filter(_is_something, wants)], list(filter(_is_something, spare)))
         if not all(

@@ -1,11 +1,11 @@
-"""Tells which records a script will probably read next, by how it makes their names.
+"""Prediction of the records that a script will read next, based on how it builds key names.
 
-- `Loops`: a script has got the names `a`, `b`, `c`, and reads the key `cache:a`. So it will read `cache:b` next.
-- `Hints`: a worker's script takes the id `7` from the list `jobs`, and reads the key `job:7`. The first time, the copy
-  guesses that there is no such key, and the script has to run twice (`copy.py`). From then on, a hint says: "`job:` and
-  an element at the right end of `jobs`". So the copy gets the keys of all scripts of a run with one request.
+- `LoopPredictor`: a script that receives `a`, `b`, `c` and then reads `cache:a` will probably read `cache:b` next.
+- `Hints`: a worker script pops the ID `7` from the list `jobs` and reads `job:7`. The first time, the copy guesses that
+  this key is absent, and the script runs twice (`copy.py`). That produces the hint "`job:` followed by an element from
+  the right end of `jobs`", so later batches fetch the keys for all their scripts in one request.
 
-Both only decide what is fetched early. If they are wrong, that costs some time, and changes no result.
+Predictions only affect prefetching. A wrong one costs time but never changes a result.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from kvstore.protocol.model import WatchedKey
 from kvstore.redis.internal.copies import outermost
 from kvstore.redis.storage.database import Database
 
-# A script for jobs has about three hints for each queue.
+# A job queue script needs about three hints per queue.
 _HINTS_MAX = 64
-# After this many runs, all hints are forgotten. So wrong ones go, and so do those of scripts that nobody uses.
+# All hints are cleared after this many batches, which removes wrong and unused ones.
 _RUNS_MAX = 1000
-# To learn, each of this many declared keys is compared with each of this many others.
+# Learning compares up to this many declared keys with as many undeclared ones.
 _COMPARED_MAX = 32
 _NAME_BYTES_MAX = 512
-# A shorter reply is mostly the fields of one hash, and nobody loops over it.
+# Shorter replies are usually the fields of one hash, which scripts rarely loop over.
 LOOP_MIN = 16
-# Loops over this many replies may be nested. One loop may make this many kinds of names.
+# Limits on the replies tracked for nested loops, and on distinct key templates.
 _ROWS_MAX, _FORMS_MAX = 4, 32
-# A name is looked for in this many bytes at the end of a record's key.
+# Only this many trailing bytes of a record key are searched for a name.
 _SEARCHED_BYTES = 256
-# The first request of a loop brings this many records. Each further one brings eight times as many.
+# The prefetch size for a loop starts at the minimum and grows eightfold with each request.
 _AHEAD_MIN, _AHEAD_MAX = 64, 32_768
-_BINARY = re.compile(rb"[\0-\x1f\xc0\xc1]")  # no text has these bytes
+_BINARY = re.compile(rb"[\0-\x1f\xc0\xc1]")  # bytes that do not occur in printable UTF-8
 _WORD = re.compile(rb"[^\W_]+")
 
 
 class _Row:
-    """The strings in a reply."""
+    """A lazily built index of the strings in a reply."""
 
     def __init__(self, reply: Collection[Any]) -> None:
         self.reply = reply
@@ -58,20 +58,20 @@ class _Row:
 
 
 class Loops:
-    """Finds the records that a loop over a reply will read, during one run of some scripts."""
+    """Predicts the records that a loop over a reply will read, within one attempt at a batch."""
 
     def __init__(self) -> None:
-        self._rows: list[_Row] = []  # the newest one first
-        self._forms: dict[tuple[bytes, bytes], int] = {}  # what stands before and after a name -> how many to fetch
+        self._rows: list[_Row] = []  # newest first
+        self._forms: dict[tuple[bytes, bytes], int] = {}  # (prefix, suffix) -> next prefetch size
 
     def note(self, reply: Collection[Any]) -> None:
-        """Take a reply of at least `LOOP_MIN` items, or such arguments of a script."""
-        if len(self._rows) == _ROWS_MAX:  # the outer loop mostly has the longest one
+        """Track a reply or script argument list of at least `LOOP_MIN` items."""
+        if len(self._rows) == _ROWS_MAX:  # evict the shortest, since the outer loop usually has the longest
             self._rows.remove(min(reversed(self._rows), key=lambda row: len(row.reply)))
         self._rows.insert(0, _Row(reply))
 
     def ahead(self, key: bytes, start: int, is_known: Callable[[bytes], bool]) -> list[bytes]:
-        """Return the key of a record and those that will probably follow, or nothing. Its name begins at `start`."""
+        """Return `key` and the record keys likely to follow it, or an empty list. `start` is the offset of its name."""
         for row in self._rows:
             form = self._form_of(key, start, row)
             if form is not None:
@@ -84,7 +84,7 @@ class Loops:
         return []
 
     def _form_of(self, key: bytes, start: int, row: _Row) -> tuple[bytes, bytes] | None:
-        """Return what stands before and after a string of the row in the key, or None if the key has none."""
+        """Return the prefix and suffix that surround one of the tracked strings in `key`, or None if it contains none."""
         for before, after in self._forms:
             if (
                 key.startswith(before)
@@ -102,14 +102,14 @@ class Loops:
         if not spans:
             return None
         first, end = max(spans, key=lambda span: (span[1] - span[0], span))
-        if _BINARY.search(key[name_at:first] + key[end:]):  # such as a score, which is another one for each name
+        if _BINARY.search(key[name_at:first] + key[end:]):  # binary data, such as a score, differs for each name
             return None
         self._forms[key[:first], key[end:]] = _AHEAD_MIN
         return key[:first], key[end:]
 
 
 class Calls(NamedTuple):
-    """The calls of one script in one run. `script` stands for its text, and `keys` has the keys of each call."""
+    """The calls to one script within a batch. `keys` contains the declared keys of each call."""
 
     script: int
     database: int
@@ -117,10 +117,10 @@ class Calls(NamedTuple):
 
 
 class _Hint(NamedTuple):
-    """The script reads the key `before + word + after`.
+    """A prediction that the script reads the key `prefix + word + suffix`.
 
-    Without `queue`, the word is the declared key at `place`. Otherwise that key is `queue`, a list or a sorted set, and
-    the word is its first member, or with `reverse` its last one.
+    If `queue` is empty, the word is the declared key at `position`. Otherwise that key is `queue`, a list or sorted
+    set, and the word is its first member, or its last with `reverse`.
     """
 
     place: int
@@ -136,13 +136,13 @@ class Hints:
         self._runs = 0
 
     def count_run(self) -> None:
-        """Note that a batch begins."""
+        """Count a new batch, periodically clearing all hints."""
         self._runs += 1
         if self._runs % _RUNS_MAX == 0:
             self._hints.clear()
 
     def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
-        """Yield the keys that the calls will probably read. The calls have not run on `db` yet."""
+        """Yield the keys that the calls will probably read. `db` is the state before the calls."""
         for place, queue, reverse, before, after in self._hints.get(calls.script, ()):
             words = [keys[place] for keys in calls.keys if place < len(keys)]
             if queue:
@@ -150,7 +150,7 @@ class Hints:
             yield from [before + word + after for word in words if len(word) <= _NAME_BYTES_MAX]
 
     def learn(self, calls: Calls, db: Database, read: Sequence[WatchedKey]) -> None:
-        """Find hints for the keys that were read without being declared. `db` is as it was before the calls."""
+        """Derive hints for keys that were read but not declared. `db` is the state before the calls."""
         declared = {name for keys in calls.keys for name in keys}
         found = (one.key for one in read if one.revision and one.database == calls.database)
         others = list(islice((n for n in found if n not in declared and len(n) <= _NAME_BYTES_MAX), _COMPARED_MAX))

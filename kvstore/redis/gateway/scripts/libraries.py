@@ -1,8 +1,8 @@
-"""The libraries of functions, in the store.
+"""Storage for Redis function libraries.
 
-All libraries are in one record, which is only written if it has not changed since it was read. So two clients cannot
-both take the name of a function. The gateway reads it with its own access key, because a function needs no right of
-its own. It writes with the access key of the client, because the code will run with the rights of others.
+All libraries share one record, which is updated by compare-and-swap so that two clients cannot claim the same function
+name. The gateway reads it with its own access key, because calling a function requires no extra permission. It writes
+with the client's key, because the code will run with other clients' permissions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.system.timing.backoff import backoff_s
 
-# Programs that start together all load their library. Each write takes some milliseconds.
+# Processes that start together all load their library concurrently, and each write takes a few milliseconds.
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.005, 0.2
 
 
@@ -37,7 +37,7 @@ class Library(Struct, frozen=True):
 
 
 class Libraries:
-    """`until` is when the client has to get its reply, in the time of the loop. All methods raise `KvError`."""
+    """The stored libraries. Every method takes a deadline `until`, in event loop time, and may raise `KvError`."""
 
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client
@@ -45,7 +45,7 @@ class Libraries:
         self._known: tuple[int, list[Library]] = 0, []
 
     async def read(self, until: float) -> tuple[int, list[Library]]:
-        """Return the revision of the record, and its libraries. Raises `CommandError` if it is damaged."""
+        """Return the record's revision and its libraries. Raises `CommandError` if the record is damaged."""
         known = self._known
         try:
             found = await self._client.range(self._key, self._key + b"\0", keys_only=True, timeout=_left_s(until))
@@ -53,14 +53,14 @@ class Libraries:
                 record = await self._client.get(self._key, timeout=_left_s(until))
                 known = (0, []) if record is None else (record.mod_revision, unpacked(record.value))
                 self._known = known
-        except OutcomeUnknown as failure:  # a read changes nothing
+        except OutcomeUnknown as failure:  # reads have no side effects
             raise Unavailable(failure.message) from None
         except ValueError:
-            raise CommandError("ERR the libraries are damaged; run FUNCTION FLUSH, and load them again") from None
+            raise CommandError("ERR the libraries are damaged; run FUNCTION FLUSH and reload them") from None
         return known
 
     async def change(self, store: Store, changed: Callable[[list[Library]], list[Library]], until: float) -> None:
-        """Replace the libraries with the result of `changed`, which may run several times. Raises `CommandError`."""
+        """Atomically apply `transform` to the libraries, calling it again after a conflict. Raises `CommandError`."""
         attempt = 0
         while True:
             revision, before = await self.read(until)
@@ -74,12 +74,12 @@ class Libraries:
         """Replace all libraries, even if their record is damaged."""
         if libraries:
             await store.client.put(self._key, packed(libraries), timeout=_left_s(until))
-        else:  # a full store still deletes
+        else:  # deletion works even when the store is full
             await store.client.delete(self._key, timeout=_left_s(until))
 
 
 def packed(libraries: list[Library]) -> bytes:
-    """Return the value of the record. Raises `CommandError` if two functions have the same name."""
+    """Serialise libraries. Raises `CommandError` if two functions have the same name."""
     names = set()
     for library in libraries:
         for function in library.functions:
@@ -90,7 +90,7 @@ def packed(libraries: list[Library]) -> bytes:
 
 
 def unpacked(value: bytes) -> list[Library]:
-    """Return the libraries that `packed` has got. Raises `ValueError`."""
+    """Deserialise libraries. Raises `ValueError` if the data is invalid."""
     try:
         return msgpack.decode(value, type=list[Library])
     except (DecodeError, RecursionError) as failure:
@@ -98,7 +98,7 @@ def unpacked(value: bytes) -> list[Library]:
 
 
 def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, Function]:
-    """Return a function with its library. Raises `CommandError`."""
+    """Return the named function and its library as `(library, function)`. Raises `CommandError` if not found."""
     name = name.lower()
     for library in libraries:
         for function in library.functions:
@@ -110,5 +110,5 @@ def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, F
 def _left_s(until: float) -> float:
     left_s = until - asyncio.get_running_loop().time()
     if left_s < REMAINING_MIN_S:
-        raise GatewayBusy("its time was used up by loading code, or by others that changed the libraries meanwhile")
+        raise GatewayBusy("timed out while loading code or retrying after concurrent library updates")
     return left_s

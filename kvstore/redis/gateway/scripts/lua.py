@@ -1,10 +1,10 @@
-"""Runs the scripts of EVAL and the functions of FCALL, in Lua 5.1 as Redis has it.
+"""A Redis-compatible Lua 5.1 runtime for EVAL scripts and FCALL functions.
 
-A script sees global variables that it cannot change, and nothing of Python. The files in `lualib/` make them.
+Scripts see only the read-only globals defined in `lualib/`, and have no access to Python.
 
-**Memory.** If Lua needs more than the limit, the script gets an error. But Lua also needs memory to take a value from
-Python, and an error at that moment would end the whole process. So there is either enough room then, or no limit: see
-`_ask`, `_start` and `_compile`.
+**Memory.** A script that exceeds the limit gets an error. However, Lua also allocates when it receives a value from
+Python, and a failure at that point would crash the process. Values are therefore passed only with ample headroom or
+with the limit lifted: see `_redis_call`, `_invoke` and `_compile`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from cachetools import FIFOCache
 from lupa import lua51
 from msgspec import Struct
 
-import kvstore.redis.run  # noqa: F401  # it adds the commands
+import kvstore.redis.run  # noqa: F401  # registers the commands
 from kvstore.redis.arguments.registry import COMMANDS, Waits
 from kvstore.redis.gateway.scripts.libraries import Function, Library
 from kvstore.redis.gateway.scripts.lua_values import decoded, encoded, from_lua, to_lua, whole
@@ -33,15 +33,15 @@ from kvstore.redis.protocol.reply import Reply
 
 Call = Callable[[list[bytes]], Reply]
 
-# A script can surely hold half of this: Lua collects its garbage only when there is as much of it as of other things.
+# A script can rely on half of this, because Lua collects garbage only once the heap has doubled.
 _MEMORY_BYTES_MAX = 64 * 1024 * 1024
 # The gateway replies to each client within 4.5 s.
 _SECONDS_MAX = 4.0
-# A library only registers its functions. Redis has the same limit.
+# Loading a library only registers its functions. Redis has the same limit.
 _LOAD_SECONDS_MAX = 0.5
-# Programs have some tens of scripts. But some write values into the text of a script, so each text is a new one.
+# Applications typically have a few dozen scripts, but some interpolate values, which makes every script unique.
 _COMPILED_MAX = 500
-# More keys and arguments travel as tables.
+# Beyond these limits, keys and arguments are passed as tables.
 _ARGUMENTS_MAX = 100
 _ARGUMENTS_BYTES_MAX = 1024 * 1024
 
@@ -59,18 +59,19 @@ _log = logging.getLogger("kvstore")
 
 
 class _Script(Struct):
-    """A compiled script. `has_flags` is true if it begins with `#!lua`: then it says whether it writes."""
+    """A compiled script. `has_flags` is true if it starts with a `#!lua` line, which declares whether it writes."""
 
     function: Any
-    name: str  # for errors. It is empty for a library
+    name: str  # used in error messages; empty for a library
     has_flags: bool
     writes: bool
 
 
 class Scripts:
-    """Lua, for one thread at a time. No script sees anything of the one before.
+    """A Lua interpreter that isolates each script from the previous one. Not thread-safe.
 
-    While a script runs, `while_busy` is called about every 10 ms. Its exceptions end the script, as with `call`.
+    While a script runs, `on_tick` is called about every 10 ms. If it raises, the script is aborted and the exception
+    propagates.
     """
 
     def __init__(self, *, memory_bytes_max: int = _MEMORY_BYTES_MAX, seconds_max: float = _SECONDS_MAX) -> None:
@@ -82,8 +83,8 @@ class Scripts:
         self._may_write = False
         self._protocol = 2
         self._until = inf
-        self._failure: BaseException | None = None  # the reason why the script has to stop
-        self._is_over = False  # Lua now ends whatever it runs
+        self._failure: BaseException | None = None  # the exception that aborts the current script
+        self._is_over = False  # once set, the runtime aborts any code and must be replaced
         self._commands = {
             spelling: command
             for name, command in COMMANDS.items()
@@ -95,10 +96,10 @@ class Scripts:
     def run(
         self, script: bytes, keys: Sequence[bytes], args: Sequence[bytes], call: Call, is_read_only: bool = False
     ) -> Reply:
-        """Run a script, and return its reply. An error of the script is a reply as well.
+        """Run a script and return its reply. Script errors are returned rather than raised.
 
-        `call` runs a command. If it raises anything, the script ends, and this raises the same. If the script runs for
-        too long, this raises `RequestRefused`.
+        `call` runs a Redis command. If it raises, the script is aborted and the exception propagates. Raises
+        `RequestRefused` on timeout.
         """
         try:
             known = self._ready(script)
@@ -115,13 +116,13 @@ class Scripts:
         call: Call,
         is_read_only: bool,
     ) -> Reply:
-        """Run a function of the library with this code, as `run` does. Raises `CommandError` if the code is wrong."""
+        """Run a function from the library `code`, like `run`. Raises `CommandError` if the code is invalid."""
         library = self._ready(code, is_library=True)
         known = _Script(library.function, decoded(function.name), True, b"no-writes" not in function.flags)
         return self._execute(known, keys, [*args, function.name], call, is_read_only, self._seconds_max)
 
     def check_library(self, code: bytes) -> Library:
-        """Return a library with the functions that its code registers. Raises `CommandError`."""
+        """Load a library and return it with the functions that it registers. Raises `CommandError`."""
         name = _library_name(code)
         try:
             found: Any = self._execute(self._ready(code, is_library=True), (), (), _nobody, False, _LOAD_SECONDS_MAX)
@@ -135,13 +136,13 @@ class Scripts:
         return Library(name, code, functions)
 
     def check(self, script: bytes) -> None:
-        """Raise `CommandError` if the text is not a script."""
+        """Raise `CommandError` if the script does not compile."""
         self._ready(script)
 
     # --- Lua ----------------------------------------------------------------------------------------------------------
 
     def _ready(self, script: bytes, is_library: bool = False) -> _Script:
-        """Return the compiled script, with enough memory to start it. Raises `CommandError`."""
+        """Return the compiled script, first freeing enough memory to start it. Raises `CommandError`."""
         if self._used() > self._half:
             self._make_room()
         return self._compiled.get((script, is_library)) or self._compile(script, is_library)
@@ -176,14 +177,14 @@ class Scripts:
         raise failure
 
     def _begin(self) -> None:
-        """Begin with a new Lua, which knows no script yet."""
+        """Create a fresh Lua runtime with an empty script cache."""
         self._lua = lua = lua51.LuaRuntime(
             encoding=None,
             max_memory=self._memory_bytes_max,
             unpack_returned_tuples=True,
             register_eval=False,
             register_builtins=False,
-            attribute_handlers=(_refuse, _refuse),  # scripts get no objects of Python. This is a second lock
+            attribute_handlers=(_refuse, _refuse),  # defence in depth: scripts never see Python objects
         )
         self._used: Callable[[], int] = lua.get_memory_used
         self._compiled: FIFOCache[tuple[bytes, bool], _Script] = FIFOCache(_COMPILED_MAX)
@@ -212,7 +213,7 @@ class Scripts:
         )
         self._prepare_library = load("functions", protected, visible, lua.table_from({flag: flag for flag in _FLAGS}))
         self._more = replies.more
-        # Nothing of Lua's own global variables is left, and nothing can be done with an object of Python.
+        # Remove Lua's real globals and lock the metatable of Python objects.
         lua.execute(
             b"local all = _G for name in next, all do if name ~= 'getmetatable' then all[name] = nil end end "
             b"getmetatable((...)).__metatable, all.getmetatable = false, nil",
@@ -223,7 +224,7 @@ class Scripts:
         self._lua.set_max_memory(self._memory_bytes_max)
 
     def _make_room(self) -> None:
-        """Free the memory that the last scripts have left."""
+        """Collect garbage, and replace the runtime if that does not free enough memory."""
         self._lua.set_max_memory(0)
         self._lua.gccollect()
         self._restrict()
@@ -231,7 +232,7 @@ class Scripts:
             self._begin()
 
     def _compile(self, script: bytes, is_library: bool) -> _Script:
-        """Return the compiled script, and remember it. Raises `CommandError`."""
+        """Compile and cache a script. Raises `CommandError`."""
         if is_library:
             line_end, has_flags, writes = len(script.partition(b"\n")[0]), False, False
             name, source, kind, prepare = "", b"@user_function", "function", self._prepare_library
@@ -239,7 +240,7 @@ class Scripts:
             line_end, has_flags, writes = _flags(script)
             name, source, kind, prepare = _digest(script), b"@user_script", "script (new function)", self._prepare
         code = script[line_end:]
-        if code.startswith(b"\x1b"):  # code that was compiled before could do anything. With a space, it is an error
+        if code.startswith(b"\x1b"):  # bytecode could escape the sandbox; a space makes it a syntax error
             code = b" " + code
         lua = self._lua
         lua.set_max_memory(0)
@@ -257,7 +258,7 @@ class Scripts:
         return found
 
     def _start(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
-        """Run the function of a script, and return what `run` in `lualib/sandbox.lua` returns."""
+        """Call a compiled script through `run` in `lualib/sandbox.lua`, and return the raw result."""
         count = len(keys) + len(args)
         if count <= _ARGUMENTS_MAX and sum(map(len, keys)) + sum(map(len, args)) <= _ARGUMENTS_BYTES_MAX:
             return self._run(function, len(keys), *keys, *args)
@@ -267,7 +268,7 @@ class Scripts:
         return self._run(function, -1, *tables)
 
     def _reply(self, name: str, result: Any) -> Reply:
-        """Return the reply for what `_start` has returned."""
+        """Convert the result of `_invoke` to a reply."""
         if type(result) is not tuple:
             return None if result is None else whole(result)
         has_more, *row = result
@@ -282,18 +283,18 @@ class Scripts:
         where = "" if source is None or not name else f" script: {name}, on {decoded(source)}:{line}."
         return CommandError(decoded(text) + where)
 
-    # --- what scripts call --------------------------------------------------------------------------------------------
+    # --- callbacks from Lua -------------------------------------------------------------------------------------------
 
     def _ask(self, *args: bytes) -> Any:
-        """Run a command for a script. `lualib/redis.lua` says what this returns.
+        """Run a command for a script. The return values are described in `lualib/redis.lua`.
 
-        Lua must not run out of memory while it takes the result. So there has to be much room, or no limit until
-        `_restrict`. Nothing is raised here, because the script could catch it.
+        Lua must not run out of memory while receiving the result, so when memory is low, the limit stays lifted until
+        Lua calls `_restore_memory_limit`. This method never raises, because the script could catch the exception.
         """
         try:
             used = self._used()
             is_full = used > self._half
-            # One reply may take Lua beyond its limit. Then the next call has to fail.
+            # A reply may push Lua over its limit, in which case the next call must fail.
             reply = self._reply_to(args) if used < self._memory_bytes_max else CommandError("ERR not enough memory")
             if type(reply) is int:
                 return reply
@@ -321,8 +322,8 @@ class Scripts:
             return None, False
 
     def _reply_to(self, args: tuple[bytes, ...]) -> Reply:
-        """Run a command, unless a script may not. Returns its reply."""
-        if self._failure is not None:  # the script has caught the error that was to stop it
+        """Run a command if the script is allowed to, and return the reply."""
+        if self._failure is not None:  # the script caught the error that should have aborted it
             raise self._failure
         command = self._commands.get(args[0]) or self._commands.get(args[0].upper())
         if command is None or not (len(args) == command.count or 0 < -command.count <= len(args)):
@@ -336,14 +337,14 @@ class Scripts:
         return self._call(list(args))
 
     def _too_long(self) -> RequestRefused:
-        return RequestRefused(f"ERR the script ran for more than {self._seconds_max:g} s, and was stopped")
+        return RequestRefused(f"ERR the script ran for more than {self._seconds_max:g} s and was stopped")
 
     def _is_time_over(self) -> bool:
-        """Return whether Lua has to end the script now."""
+        """Call `on_tick`, check the deadline, and return whether Lua must abort the script."""
         try:
             if self._failure is None and self.while_busy is not None and self._until < inf:
                 self.while_busy()
-        except BaseException as failure:  # the script could catch it
+        except BaseException as failure:  # must not propagate into Lua, where the script could catch it
             self._failure = failure
         if monotonic() > self._until:
             self._failure = self._failure or self._too_long()
@@ -351,7 +352,7 @@ class Scripts:
         return self._is_over
 
     def _digest(self, text: bytes) -> bytes | None:
-        """Return the SHA-1 of a text, or None if there is too little memory for it."""
+        """Return the SHA-1 hex digest of a string, or None if Lua is low on memory."""
         return None if self._used() > self._half else _digest(text).encode()
 
     def _set_protocol(self, protocol: int) -> None:
@@ -359,9 +360,9 @@ class Scripts:
 
 
 def _flags(script: bytes) -> tuple[int, bool, bool]:
-    """Return where the code of a script begins, whether a line with flags stands before it, and whether it may write.
+    """Return the offset of the script's body, whether it has a shebang, and whether it may write.
 
-    Raises `CommandError`.
+    Raises `CommandError` if the shebang is invalid.
     """
     if not script.startswith(b"#!"):
         return 0, False, True
@@ -383,7 +384,7 @@ def _flags(script: bytes) -> tuple[int, bool, bool]:
 
 
 def _library_name(code: bytes) -> bytes:
-    """Return the name in the first line of a library, such as `#!lua name=shop`. Raises `CommandError`."""
+    """Parse the library name from a shebang such as `#!lua name=shop`. Raises `CommandError`."""
     if not code.startswith(b"#!"):
         raise CommandError("ERR Missing library metadata")
     if b"\n" not in code:
@@ -411,12 +412,12 @@ def _library_name(code: bytes) -> bytes:
 def _has_block(waits: Waits, args: tuple[bytes, ...]) -> bool:
     try:
         return waits(args) is not None
-    except CommandError:  # the command returns the same error
+    except CommandError:  # the command itself reports this error
         return False
 
 
 def _refusal(args: tuple[bytes, ...]) -> CommandError:
-    """Return the error for a command that scripts cannot call, or not with these arguments."""
+    """Return the error for an unknown or forbidden command, or for a wrong number of arguments."""
     name = args[0].upper()
     command = None if name.startswith(b"_") else COMMANDS.get(name)
     if command is not None and not command.takes(args):
@@ -427,7 +428,7 @@ def _refusal(args: tuple[bytes, ...]) -> CommandError:
 
 
 def _broken(name: str, text: str) -> CommandError:
-    """Return the error for a script that has ended without an error of its own."""
+    """Return the error for a failure of Lua itself, such as running out of memory."""
     return CommandError(f"ERR Error running script {name}, {text[:100]}" if name else f"ERR {text[:100]}")
 
 
@@ -444,36 +445,36 @@ def _write_log(level: int, text: bytes) -> None:
 
 
 def _nobody(args: list[bytes]) -> NoReturn:
-    raise RuntimeError("no script runs")
+    raise RuntimeError("no script is running")
 
 
 def _refuse(*args: object) -> NoReturn:
-    raise AttributeError("not for scripts")
+    raise AttributeError("scripts cannot access Python attributes")
 
 
-# --- compiled code is changed, so that errors can name the line of a script -------------------------------------------
-# For `return redis.call(...)`, Lua replaces the running function by the called one. In Redis the called one is written
-# in C, and Lua keeps the line of the call. Here it is written in Lua, and the line would be lost. So these calls become
-# ordinary ones. The price: a script that calls itself in this way can do so some 20,000 times deep, and not for ever.
+# --- bytecode patching ---
+# `return redis.call(...)` is a tail call. In Redis the callee is a C function, so Lua keeps the caller's frame and
+# errors can report its line. Here the callee is written in Lua and the frame would be lost, so tail calls are rewritten
+# as ordinary calls. As a result, tail recursion is limited to a depth of about 20,000.
 
 _HEADER_BYTES = 12
-_OPCODE = 0x3F  # its bits in an instruction
+_OPCODE = 0x3F
 _CALL, _TAIL_CALL = 28, 29
-_NIL, _BOOLEAN, _NUMBER = 0, 1, 3  # types of constants. The other one is a string
+_NIL, _BOOLEAN, _NUMBER = 0, 1, 3  # constant types; any other constant is a string
 _INT = struct.Struct("@i")
 _SIZE = struct.Struct("@N")
 
 
 def keep_lines(code: bytes) -> bytes:
-    """Return what `string.dump` has returned, with ordinary calls instead of tail calls."""
+    """Replace the tail calls in `string.dump` output with ordinary calls."""
     changed = bytearray(code)
     _function(changed, _HEADER_BYTES)
     return bytes(changed)
 
 
 def _function(code: bytearray, at: int) -> int:
-    """Change the function that begins at a place. Returns the place after it."""
-    at = _string(code, at) + 2 * _INT.size + 4  # its source, its lines, and four small numbers
+    """Patch the function at `offset` in place, and return its end offset."""
+    at = _string(code, at) + 2 * _INT.size + 4  # source name, line range and four one-byte fields
     count, at = _count(code, at)
     for place in range(at, at + _INT.size * count, _INT.size):
         (instruction,) = _INT.unpack_from(code, place)
@@ -493,12 +494,12 @@ def _function(code: bytearray, at: int) -> int:
     for _ in range(count):
         at = _function(code, at)
     count, at = _count(code, at)
-    count, at = _count(code, at + _INT.size * count)  # the line of each instruction
+    count, at = _count(code, at + _INT.size * count)  # line numbers
     for _ in range(count):
         at = _string(code, at) + 2 * _INT.size  # local variables
     count, at = _count(code, at)
     for _ in range(count):
-        at = _string(code, at)  # variables of outer functions
+        at = _string(code, at)  # upvalue names
     return at
 
 
@@ -507,5 +508,4 @@ def _count(code: bytearray, at: int) -> tuple[int, int]:
 
 
 def _string(code: bytearray, at: int) -> int:
-    """Return the place after a string."""
     return at + _SIZE.size + int(_SIZE.unpack_from(code, at)[0])

@@ -1,8 +1,8 @@
-"""Translates the replies of commands into values of Lua, and what a script returns into a reply.
+"""Conversion between command replies and Lua values.
 
 A script that has called `redis.setresp(3)` gets the values in the last column.
 
-| a command returns | the script gets | after `setresp(3)` |
+| reply | Lua value | after `setresp(3)` |
 |---|---|---|
 | `bytes`, `int` | a string, a number | the same |
 | `str` | `{ok = text}` | the same |
@@ -28,7 +28,7 @@ from kvstore.redis.protocol.reply import NO_LIST, BigNumber, Members, Named, Pai
 
 
 def to_lua(reply: Any, protocol: int, table: Callable[[Any], Any]) -> Any:
-    """Return a reply as a script gets it. `table` makes a table of Lua from a list or a dict."""
+    """Convert a reply to a Lua value. `table` builds a Lua table from a list or dict."""
     if type(reply) is bytes or type(reply) is int:
         return reply
     if reply is None or reply is NO_LIST:
@@ -59,8 +59,8 @@ def decoded(text: bytes) -> str:
 
 
 def from_lua(row: list[Any]) -> Reply:
-    """Return the reply for a row of values (`lualib/sandbox.lua`)."""
-    # A list or table takes three places or more. So if the numbers agree, each element is a single value.
+    """Rebuild a reply from its flattened form (see `lualib/replies.lua`)."""
+    # Fast path: a tagged value takes at least three slots, so if the lengths agree, this is an array of scalars.
     if row[0] is True and row[1] == b"*" and row[2] == len(row) - 3:
         return [whole(part) if type(part) is float else part for part in row[3:]]
     return _next(iter(row))
@@ -94,10 +94,10 @@ def _next(row: Iterator[Any]) -> Reply:
 
 
 def whole(number: float) -> int:
-    """Return a number without what follows the point. If it has no room in 64 bits, Redis has this result."""
+    """Truncate a number to an integer. As in Redis, values outside the 64-bit range become `INT64_MIN`."""
     return int(number) if INT64_MIN <= number <= INT64_MAX else INT64_MIN
 
 
 def _key(reply: Reply) -> Any:
-    """Return a reply so that it can be a key of a dict."""
+    """Convert lists to tuples, so that the reply can be used as a dict key."""
     return tuple(map(_key, reply)) if isinstance(reply, list) else reply

@@ -1,17 +1,18 @@
-"""Records that a sandbox keeps from one batch of scripts to the next. A busy queue then needs one read for each batch.
+"""A record cache that a sandbox keeps between batches, so that a busy job queue needs only one read per batch.
 
-The first request of a batch asks what has changed since the last one (`_CHANGES`). That brings the jobs which others
-have added, before a script asks for them. If the store no longer knows, the mirror begins anew.
+The first request of a batch fetches everything that has changed since the previous one (`_CHANGES`), including jobs
+that other clients have added. If the store no longer has that history, the mirror is reset.
 
-Rules
-1. All records of a mirror are as the store had them at one revision. Further ones are read at this revision.
-2. A mirror keeps only what the store has told. The writes of its own scripts come back as changes.
-3. The store tells the changes only to a client that may read and write all Redis keys. Scripts get nothing from the
-   mirror before it has told them. So the clients of several access keys may share a sandbox.
-4. The records are raw: a key is there even if it has expired. So the commands do to them exactly what a node would do,
-   and the resulting records can be sent in the place of the commands (`kvstore/redis/internal/effects.py`).
+Invariants:
 
-A script on a mirror may still lose against other writers. It then runs again on records of its own (`copy.py`).
+1. The mirror reflects the store at a single revision. Additional records are read at that revision.
+2. It holds only data received from the store. Its own scripts' writes come back as changes.
+3. The store reports changes only to clients that may read and write all Redis keys, and scripts cannot use the mirror
+   until it has done so. Different access keys can therefore share a sandbox.
+4. Records are raw, meaning that expired keys are included. Commands thus behave exactly as on a node, and the resulting
+   records can be committed instead of the commands (`kvstore/redis/internal/effects.py`).
+
+A script that uses the mirror can still conflict with other writers. It is then retried on a fresh cache (`copy.py`).
 """
 
 from __future__ import annotations
@@ -30,34 +31,34 @@ from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, deadline_of, decode_record
 
-# After replies of this size, a mirror begins anew. A queue gets so much for some thousand jobs.
+# The mirror is reset after receiving this much data, which corresponds to a few thousand jobs.
 _REPLIES_BYTES_MAX = 8 * 1024 * 1024
-# More declared keys do not fit into the first request.
+# Limits on the declared keys that fit in the first request.
 _DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
-# Times to live count from the moment of the read. If the effects come later than this, the scripts run again.
+# TTLs count from the time of the read. If the effects arrive more than this much later, the scripts are retried.
 _LATE_MS = 500
-# So a shorter time to live could lose more than a tenth. The store runs such commands, and counts from the commit.
+# That delay could cut a shorter TTL by more than a tenth, so the store runs such commands and counts from the commit.
 _LIFE_MS_MIN = 10 * _LATE_MS
-# The order also has names that scripts have written, and the store has never got. They slow down each scan.
+# Keys that scripts wrote but that never reached the store stay in the sorted key list, where they slow down scans.
 _UNTOLD_MAX = 4096
-# After this many batches without a wrong guess, only the commit checks the guesses. A wrong one then costs a batch.
+# After this many batches without a wrong guess, guesses are verified only at commit. A wrong one then costs a batch.
 _TRUSTED_AFTER = 8
-# The first page of a table is as large as in the batch before, up to this many records.
+# A table's page size carries over from the previous batch, up to this limit.
 _FIRST_PAGE_MAX = 512
 
 
 class Mirror(Fetched):
-    """Call `follow` at the start of a batch, and `trim` at its end.
+    """A `RecordCache` that outlives a batch. Call `follow` before each batch and `trim` after it.
 
-    `late_ms` is how much later than `now_ms` the real time may be, or None if nobody knows.
+    `late_ms` is how far the real time may be ahead of `now_ms`, or None if unknown.
     """
 
     def __init__(self) -> None:
         super().__init__(_nobody, REDIS_ROOT)
         self.revision = self.replies_bytes = self._version = 0
         self.late_ms: int | None = None
-        self._history = "", 0  # the id of the cluster, and the checksum at `revision`
-        self._has_kept_up = False  # the store knew the changes when it was last asked
+        self._history = "", 0  # cluster ID and checksum at `revision`
+        self._has_kept_up = False  # whether the last update was incremental
         self._right_batches = 0
         self._begin_batch()
 
@@ -76,7 +77,7 @@ class Mirror(Fetched):
         self.revision = self.replies_bytes = self._right_batches = 0
 
     def follow(self, ask: Ask, database: int, names: Sequence[bytes], ends: int) -> bool:
-        """Go to the present revision, and do what `load` does. Returns False if this batch cannot use a mirror.
+        """Catch up to the current revision and fetch keys as `load` does. Return False if the mirror cannot be used.
 
         Raises `RequestRefused` if the store does not reply.
         """
@@ -89,10 +90,10 @@ class Mirror(Fetched):
             found, *rest = ask(database, commands if asked else commands[:1])
         except (TooLarge, Denied):
             return False
-        if type(found) is not bytes:  # the client lacks a right
+        if type(found) is not bytes:  # permission denied
             return False
         changes = decode_changes(found)
-        # A new cluster uses the same revisions again, and so does one whose disks were rolled back.
+        # Revision numbers repeat after a cluster is recreated or its disks are rolled back.
         self._has_kept_up = changes.changed is not None and (changes.cluster_id, changes.checksums[0]) == self._history
         self._history = changes.cluster_id, changes.checksums[1]
         if not self._has_kept_up:
@@ -109,16 +110,16 @@ class Mirror(Fetched):
         return True
 
     def trim(self) -> None:
-        """Forget all records if they are too many, or if some are not raw."""
+        """Reset the mirror if it has grown too large or is no longer raw."""
         self._ask = _nobody
-        self.unsorted.clear()  # what the scripts have written
+        self.unsorted.clear()  # keys written by the scripts
         is_large = self.replies_bytes > _REPLIES_BYTES_MAX or len(self._order) > len(self.records) + _UNTOLD_MAX
         if is_large or not self._is_raw:
             self._forget()
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the guesses were right for so long that the commit alone should check the next ones."""
+        """Whether recent guesses have been reliable enough to defer verification to the commit."""
         return self._right_batches >= _TRUSTED_AFTER
 
     def note_guesses(self, *, were_right: bool) -> None:
@@ -126,30 +127,32 @@ class Mirror(Fetched):
 
     @property
     def has_met_expired(self) -> bool:
-        """Whether a key of this batch has expired. No log entry may have this time yet."""
+        """Whether this batch read an expired key. The log may not have reached its expiry time yet."""
         return bool(self._expired)
 
     def allows_effects(self, relative_deadlines: Sequence[int]) -> bool:
-        """Return whether the commands of this batch have done to the records what a node would do. They have made these
-        deadlines from times to live."""
+        """Return whether this batch produced the same records that a node would.
+
+        `relative_deadlines` are the deadlines that its commands computed from TTLs.
+        """
         if relative_deadlines and min(relative_deadlines) < self.now_ms + _LIFE_MS_MIN:
             return False
         is_time_sure = self.late_ms is not None and not self._has_moving_deadline
         return self._is_raw and is_time_sure and self._version == VERSION
 
     def effects(self, read: Iterable[bytes], written: dict[bytes, bytes | None]) -> bytes | None:
-        """Return the packed effects of this batch, or None if the store has to run its commands.
+        """Return the packed effects of this batch, or None if the store must run its commands.
 
-        `read` are the records of keys, and those that were guessed to be absent.
+        `read` contains the record keys that were read or guessed to be absent.
         """
         revisions, garbage = self.revisions, self._root + GARBAGE
         found = {key: revisions.get(key, 0) for key in (*read, self._root + SETTINGS)}
-        # The sweep deletes records without changing their key. So only a node knows where new garbage begins.
+        # The sweep deletes member records without changing their key, so only a node knows where new garbage starts.
         if any(key.startswith(garbage) for key in written):
             return None
         return effects.packed_if_small(effects.Effects(found, written, self._from_ms, self._until_ms))
 
-    # --- Fetched ------------------------------------------------------------------------------------------------------
+    # --- RecordCache overrides ----------------------------------------------------------------------------------------
 
     def meet(self, key: bytes) -> None:
         record = self.records.get(key)
@@ -172,7 +175,7 @@ class Mirror(Fetched):
         return WatchedKey(found.database, found.key, 0) if key in self._expired else found
 
     def fetch(self, wants: Iterable[Want], spare: Sequence[Want] = ()) -> None:
-        """Raises `Changed` if the store refuses something. It may have compacted the revision of the mirror."""
+        """Fetch records, raising `Changed` on any rejection because the mirror's revision may have been compacted."""
         super().fetch(wants, spare)
         if self.denied:
             self.denied.clear()
@@ -183,7 +186,7 @@ class Mirror(Fetched):
         revision, name_at = b"%d" % self.revision, len(self._root + b"%d/" % database)
         first = [b"_CHANGES", revision, *[key[name_at:] for key in keys]]
         replies = self._ask(database, [[AT, revision], first, *commands])
-        if type(replies[0]) is not bytes:  # the access key has lost a right
+        if type(replies[0]) is not bytes:  # a permission has been revoked
             raise Changed
         self._take(decode_changes(replies[0]).asked)
         return [[replies[0]], *replies[1:]]
@@ -192,20 +195,20 @@ class Mirror(Fetched):
         if page.start.startswith(self.members):
             super()._add_page(page, found)
             return
-        self._is_raw = False  # a page of keys lacks those that have expired
+        self._is_raw = False  # a page of keys omits expired ones
         prefix = self._root + b"%d/" % self.watched(page.start).database
         super()._add_page(page, found)
         for name in found[::3]:
             self.meet(prefix + name)
 
     def _note_key(self, key: bytes, record: bytes) -> None:
-        """Do nothing: `meet` looks only at the keys that scripts read."""
+        """Do nothing, because `on_read` decodes keys lazily."""
 
     def _refuse_second_owner(self, first: WatchedKey) -> None:
-        raise RequestRefused(DAMAGED)  # all records are of one moment, so the key was not renamed in between
+        raise RequestRefused(DAMAGED)  # all records share one revision, so this cannot be a rename
 
     def _take(self, packed: bytes) -> None:
-        """Take packed `Raw` records in the place of those that the mirror has."""
+        """Apply packed `Raw` records to the mirror."""
         raw, bounds = decode_raw(packed), self.bounds
         gone = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
         self.records.update(raw.records)
@@ -222,4 +225,4 @@ class Mirror(Fetched):
 
 
 def _nobody(database: int, commands: list[Command]) -> list[Any]:
-    raise RuntimeError("no batch runs")
+    raise RuntimeError("no batch is running")

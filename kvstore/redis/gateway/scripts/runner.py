@@ -1,31 +1,30 @@
-"""Runs scripts, and other commands that need more than one request to the store, such as KEYS in a large database.
+"""Optimistic execution of scripts, and of other commands that need more than one request to the store.
 
-The commands run in a sandbox (`sandbox.py`), on a copy of the records (`copy.py`). Then one request carries the
-commands that write to the store, with the revisions of all keys that were read, and the ranges that were
-listed. If one of these has changed, everything runs again on a new copy. So a script takes effect as a whole, at one
-moment, as in Redis.
+Commands run in a sandbox (`sandbox.py`) on a copy of the records (`copy.py`). A single request then commits the writes,
+provided that the keys read and the ranges listed are unchanged. Otherwise everything is retried on a fresh copy.
+Scripts are therefore atomic, as in Redis.
 
-Script runs that wait together go one after the other on the same copy, and take effect together: they are a batch. So
-many clients that run scripts on the same key do not hinder each other. The scripts of one pipeline also go together.
-If a batch is slow, the next one overtakes it in another sandbox.
+Queued runs, including pipelined scripts, form a batch: they execute in sequence on one copy and commit together, so
+clients that use the same key do not conflict with each other. If a batch is slow, the next one overtakes it in another
+sandbox.
 
-After a conflict, the runs go to a line that acquires write intents at the leader (`contention.py`,
+After a conflict, runs move to a queue that acquires write intents at the leader (`contention.py`,
 `server/writes/intents.py`):
 
-1. The line waits for its intent. Its batch is formed afterwards, so it has all runs that came meanwhile.
-2. While it holds the intent, other writes of these keys wait. So the leader serves reads without asking a majority. The
-   commit goes before the writes that wait, and releases the intent.
-3. If a run has lost before, the intent also guards each further key that the batch reads. If such a key has changed in
-   between, the batch runs again under the same intent. So a script also wins if its keys depend on what it reads.
-4. An intent does not help against keys that expire, that are added to a listed range, or that the access key may not
-   write. So if a batch loses again and has written nothing, it runs on a snapshot. That also happens if the store
-   refuses to check its reads. If it has listed keys and writes, its runs go to the end of their lines, each alone.
+1. The queue acquires its intent before forming the batch, which thus includes runs that arrived in the meantime.
+2. While the intent is held, other writes to its keys wait, so the leader serves reads without consulting a majority.
+   The commit goes ahead of the waiting writes and releases the intent.
+3. If a run has conflicted before, the intent is extended to every key that the batch reads. If one of those has already
+   changed, the batch reruns under the same intent. This lets scripts with data-dependent keys succeed too.
+4. An intent cannot protect keys that expire, that are added to a listed range, or that the access key may not write. A
+   read-only batch that conflicts again, or whose reads the store will not validate, therefore runs on a snapshot. If
+   the batch both lists keys and writes, its runs move to the back of their queues and run individually.
 
-Write intents only decide who is next. Whether a batch takes effect is always decided by its commit.
+Write intents affect only scheduling. The commit alone decides whether a batch takes effect.
 
-Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
-between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). Scripts that come
-while such a batch runs still join it. If one of these fails, the runs go the way above.
+Two optimisations apply if the access key may read and write all Redis keys. First, the sandbox caches records between
+batches and commits the resulting records instead of the commands (`mirror.py`). Second, new scripts may join such a
+batch while it runs. If either fails, the runs fall back to the procedure above.
 """
 
 from __future__ import annotations
@@ -64,30 +63,28 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import error
 from kvstore.shares import TimeShares
 
-# After this time, a batch tries without an intent. The intents of a hundred gateways take less.
+# After this long, a batch proceeds without an intent. It is enough for a hundred gateways to take turns.
 _INTENT_WAIT_S = 1.0
-# Each run under one intent guards the keys that the last one has found. Few scripts follow a longer chain of keys.
+# Each attempt under an intent guards the keys that the previous one discovered. Few scripts follow a longer chain.
 _RUNS_PER_INTENT_MAX = 8
-# A usual run takes milliseconds.
+# After this long, the next batch may overtake. A typical run takes milliseconds.
 _SLOW_S = 0.25
-# When a sandbox is killed. Lua itself stops a script after 4 s, if it can.
+# The sandbox is killed after this long. Lua normally stops a script itself after 4 s.
 _ALONE_S = 4.2
-# A large read has more time than other commands: if its client gives up and retries it, that does no harm.
+# Large reads get longer timeouts, because it is harmless if the client gives up and retries.
 _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
-# If the store tells no changes or takes no effects, it is not asked for this long. To ask costs one round trip.
+# Skip the mirror for this long after the store withholds changes or rejects effects. Each attempt costs a round trip.
 _NOT_FOLLOWING_S = 1.0
-# A batch grows only if its scripts have this much time left. If one that joins is slow, the others have to run again.
+# A batch grows only if its scripts have this much time left, because one slow addition forces the others to rerun.
 _GROWS_LEFT_S = 3.5
-_LATE = not_run(
-    "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
-)
+_LATE = not_run("timed out waiting for other scripts, or because other clients kept changing its keys")
 
 _Source = Snapshot | WriteIntent | None
-"""How a task reads the store: at one revision, or under an intent that may not have begun. A `Check` reads nothing."""
+"""How a task reads the store: from a snapshot, or under an intent that may not be held. None for a `Check`."""
 
 
 class Runner:
-    """Carries out the script runs of the clients that use one access key."""
+    """Executes the script runs of one access key."""
 
     def __init__(
         self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, time: TimeShares
@@ -100,12 +97,12 @@ class Runner:
         self._lines = Lines(store.root)
         self._workers: dict[asyncio.Task[Any], Line] = {}
         self._reads: set[asyncio.Task[None]] = set()
-        self._follows_from = -inf  # in the time of the loop
+        self._follows_from = -inf  # event loop time
 
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
-        if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
-            loop.call_soon(run.on_reply, not_run("its time was over before its script could start"), NO_REVISION)
+        if run.until <= loop.time():  # its deadline would otherwise apply to the whole batch
+            loop.call_soon(run.on_reply, not_run("timed out before the script could start"), NO_REVISION)
             return
         if not run.watched and all(_only_reads(command[0]) for command in run.commands):
             self._reads.add(reading := loop.create_task(self._read(run)))
@@ -116,15 +113,15 @@ class Runner:
         self._go_on(line)
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
-        """Return the library with this code, or None for a script. Raises `CommandError` if the code is wrong."""
+        """Validate code and return its library, or None for a script. Raises `CommandError` if it is invalid."""
         outcome = await self._carry_out(Check(code, is_library), until, _ALONE_S)
         if isinstance(outcome, Checked):
             return outcome.library
-        assert isinstance(outcome, Failed), "a check has no other outcome"
+        assert isinstance(outcome, Failed), "a check must end in Checked or Failed"
         raise CommandError(decoded(outcome.reply[1:].rstrip()))
 
     def stop(self) -> None:
-        """Run nothing more, and leave the runs without a reply."""
+        """Cancel all runs without replying to them."""
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
@@ -132,7 +129,7 @@ class Runner:
             reading.cancel()
 
     async def _read(self, run: ScriptRun) -> None:
-        """Do a run that only reads. It reads a snapshot, so it needs no intent, and no writer can make it run again."""
+        """Execute a read-only run on a snapshot, which needs no intent and cannot conflict with writers."""
         task = Run(self._store.root, self._store.rng.getrandbits(62), run.parts, is_snapshot=True)
         until = asyncio.get_running_loop().time() + _READ_S
         outcome, revision = await self._on_snapshot(task, until, _READ_IN_SANDBOX_S)
@@ -142,14 +139,14 @@ class Runner:
             run.on_reply(outcome.reply, NO_REVISION)
 
     async def _on_snapshot(self, task: Run, until: float, limit_s: float) -> tuple[Done | Failed, int]:
-        """Do a task on the keys as they are now. Return its outcome, and the revision of this moment."""
+        """Run a task on a new snapshot, and return its outcome and the snapshot's revision."""
         snapshot = Snapshot(self._store)
         try:
             await snapshot.open()
         except (KvError, CommandError) as failure:
             return Failed(error_reply(failure) if isinstance(failure, KvError) else error(failure.text)), NO_REVISION
         outcome = await self._carry_out(task, until, limit_s, snapshot)
-        assert isinstance(outcome, (Done, Failed)), "the keys of a snapshot do not change"
+        assert isinstance(outcome, (Done, Failed)), "a snapshot cannot become stale"
         return outcome, snapshot.revision
 
     def _go_on(self, line: Line) -> None:
@@ -159,14 +156,14 @@ class Runner:
             worker.add_done_callback(self._workers.pop)
 
     def _step_aside(self, worker: asyncio.Task[Any]) -> None:
-        """Let another task take the next runs of a line, if this one was to take them."""
+        """Hand the queue over to a new worker, if `worker` still owns it."""
         line = self._workers.get(worker)
         if line is not None and line.worker is worker:
             line.worker = None
             self._go_on(line)
 
     def _again(self, runs: list[ScriptRun], *, at_end: bool = False) -> None:
-        """Put runs at the front of their lines, or at the end."""
+        """Put runs back at the front of their queues, or at the back with `at_end`."""
         for run in runs if at_end else reversed(runs):
             line = self._lines.of(run)
             line.waiting.insert(len(line.waiting) if at_end else 0, run)
@@ -178,7 +175,7 @@ class Runner:
         intent = WriteIntent(self._store.client, self._store.rng, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
-                if self._store.account in self._time.waiting:  # here it holds neither an intent nor a sandbox
+                if self._store.account in self._time.waiting:  # safe to wait here: no intent or sandbox is held
                     await wait_for_turn(self._time, self._store.account)
                     continue
                 if line.contested:
@@ -197,9 +194,10 @@ class Runner:
             self._step_aside(worker)
 
     async def _acquire_intent(self, line: Line, intent: WriteIntent) -> None:
-        """Return when the next batch of a line has its intent, or has to try without one."""
+        """Try to acquire the write intent for the queue's next batch."""
         first = line.waiting[0]
-        # Nobody should wait while a sandbox starts. If there is none, `_carry_out` will tell the clients.
+        # Warm up a sandbox first, so that the intent does not block writers during startup. If none is available,
+        # `_run_in_sandbox` reports the error.
         with suppress(KvError):
             async with self._sandboxes.lent(self._store.caller, first.until):
                 pass
@@ -209,7 +207,7 @@ class Runner:
         )
 
     async def _run(self, line: Line, runs: list[ScriptRun], intent: WriteIntent) -> None:
-        """Do runs together. Reply to them, or put them back into their lines."""
+        """Execute and commit a batch, then reply to its runs or requeue them."""
         loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
         parts = [part for run in runs for part in run.parts]
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
@@ -223,7 +221,7 @@ class Runner:
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
-            assert not isinstance(outcome, Checked), "a run has no such outcome"
+            assert not isinstance(outcome, Checked), "a run cannot end in Checked"
             done = outcome
             if lost_s is None or line is self._lines.common:
                 break
@@ -238,7 +236,7 @@ class Runner:
             is_refused = bool(done.effects) and reply.startswith(block_replies.REFUSED)
             if is_refused or (may_follow and not done.has_followed):
                 self._follows_from = loop.time() + _NOT_FOLLOWING_S
-            if is_refused:  # a full store still takes some commands
+            if is_refused:  # a full store rejects effects but still accepts some commands
                 self._again(runs)
                 return
         intent.end()
@@ -258,12 +256,12 @@ class Runner:
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
             keys = await self._changed(watched, until) if is_changed else [reply.removeprefix(block_replies.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
-            # A listed range may change during each attempt. The scripts beside and behind its script must not lose too.
+            # A listed range may change during every attempt, so keep its script from holding up the others.
             is_listing = is_stuck and isinstance(done, Done) and bool(done.listed)
             if is_listing:
                 _separate(runs)
             self._again(await self._without_aborted(runs), at_end=is_listing)
-        elif reply[:1].isalpha():  # refused: nothing has changed
+        elif reply[:1].isalpha():  # rejected without any change
             self._fail(runs, rejection_reply(reply), revision)
         elif revision == NO_REVISION:
             for run in runs:
@@ -275,7 +273,7 @@ class Runner:
                 run.on_reply(b"".join([next(replies) for _ in run.parts]), revision)
 
     async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], intent: WriteIntent) -> tuple[bytes, int]:
-        """Have the store write or check what runs have done. Returns what `Store.execute` does."""
+        """Commit a batch's writes, or validate its reads. Return the store's reply and revision."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
@@ -283,12 +281,12 @@ class Runner:
         if done.writes:
             return await self._store.commit(block, intent, until)
         if not done.is_confirmed or len(watched) > len(done.watched) or intent.keys:
-            # Make sure that all reads are of one moment, and that they are not old.
+            # Verify that the reads are consistent and up to date.
             return await self._store.execute(block, writes=False, until=until)
         return b"", 0
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
-        """Reply to a run that has changed nothing with an error. If there are several, let each of them run alone."""
+        """Handle a failed batch that changed nothing: send the error to a single run, or retry several individually."""
         if len(runs) == len(runs[0].parts) == 1:
             runs[0].on_reply(self._store.with_root_cause(reply), revision)
             return
@@ -299,7 +297,7 @@ class Runner:
         return [self._lines.record(one.database, one.key) for one in watched]
 
     def _read_by(self, packed: bytes) -> tuple[WatchedKey, ...]:
-        """Return the keys that effects depend on."""
+        """Return the keys that packed effects depend on."""
         found = []
         for key, revision in effects.unpack(packed).read.items():
             number, _, name = key.removeprefix(self._store.root).partition(b"/")
@@ -308,7 +306,7 @@ class Runner:
         return tuple(found)
 
     async def _changed(self, watched: Sequence[WatchedKey], until: float) -> list[bytes]:
-        """Return the records of the keys that have another revision by now, as far as the store tells that."""
+        """Return the record keys whose revision has changed, omitting any that could not be checked."""
         changed = []
         for database in sorted({one.database for one in watched}):
             some = [one for one in watched if one.database == database]
@@ -320,7 +318,7 @@ class Runner:
         return self._records(changed)
 
     async def _without_aborted(self, runs: list[ScriptRun]) -> list[ScriptRun]:
-        """Reply to the transactions whose WATCH has seen a change, and return the other runs."""
+        """Abort the transactions whose watched keys have changed, and return the remaining runs."""
         watching = [run for run in runs if run.watched]
         left = [run for run in runs if not run.watched]
         unchanged = await asyncio.gather(*[self._is_unchanged(run.watched, run.until) for run in watching])
@@ -338,11 +336,11 @@ class Runner:
     async def _carry_out(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
-        """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its reply."""
+        """Run a task in a sandbox, which is killed after `limit_s` or at the deadline `until`."""
         loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
         began = time.now()
 
-        def charge() -> None:  # a sandbox needs the same processors as the gateway
+        def charge() -> None:  # sandboxes compete with the gateway for CPU
             time.charge(account, (now := time.now()) - began, now)
 
         async def ask(question: Question) -> bytes | More:
@@ -369,17 +367,17 @@ class Runner:
                     slow.cancel()
         except KvError as failure:
             return Failed(error_reply(failure))
-        # If others have taken most of its time, it is not the fault of the script, and the client may try again.
+        # If most of the time went on waiting, the script is not at fault and the client may retry.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
     async def _reply_to(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
         if question.kind == "more":
-            assert batch is not None, "no other task may grow"
+            assert batch is not None, "only a batch can grow"
             return batch.grow(_GROWS_LEFT_S)
         if question.kind == "store" and isinstance(source, Snapshot):
             return await source.execute(question.database, 3, question.commands)
         if question.kind == "store":
-            assert isinstance(source, WriteIntent), "a check reads nothing"
+            assert isinstance(source, WriteIntent), "a check must not read from the store"
             block = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
             return await self._store.read_with_intent(source, block, until)
         if question.kind == "name":
@@ -395,7 +393,7 @@ class Runner:
 
 
 def _separate(runs: list[ScriptRun]) -> None:
-    """Let each run, and each script of its pipeline, run alone from now on."""
+    """Make each run, and each of its pipelined scripts, execute individually from now on."""
     for run in runs:
         run.runs_alone = True
         if run.pipeline is not None:
@@ -403,6 +401,6 @@ def _separate(runs: list[ScriptRun]) -> None:
 
 
 def _only_reads(name: bytes) -> bool:
-    """Return whether a command surely changes nothing. Scripts may."""
+    """Return whether a command is known to be read-only. Scripts never are."""
     command = COMMANDS.get(name.upper())
     return command is not None and not command.writes

@@ -1,7 +1,7 @@
-"""The work of a sandbox: it runs scripts and commands on a copy of the records, or checks the code of a script.
+"""Task execution inside a sandbox: running scripts and commands on a copy of the records, and validating code.
 
-A sandbox gets a `Task`, may ask the gateway some `Question`s, and returns an `Outcome`. All of these are plain data, so
-they can travel between processes (`sandbox.py`). Nothing here changes the store.
+A sandbox receives a `Task`, may send `Query` messages to the gateway, and returns an `Outcome`. All are plain data that
+can be passed between processes (`sandbox.py`). Nothing here modifies the store.
 """
 
 from __future__ import annotations
@@ -39,30 +39,31 @@ from kvstore.redis.storage.database import Shared
 from kvstore.work import TooMuchWork
 
 EVAL = {b"EVAL": False, b"EVAL_RO": True}
-"""The commands that bring the text of a script, and whether they only read."""
+"""Maps each command that carries a script's source to whether it is read-only."""
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 _RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
 _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
-# These commands change at most the members of their one key, and often nothing. Then three nodes need not run them. The
-# first of a kind is always sent, so the store checks the client's rights, and removes the key if it has expired.
+# These commands affect only the members of a single key and are often no-ops, which the nodes need not replay. The
+# first call for each command and key is always sent, so that the store checks permissions and removes the key if it has
+# expired.
 _OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
-# These commands tell the time, or use idle times. It must not be earlier than what a client has seen before.
+# These commands expose the clock or use idle times, so they must not see a time earlier than a client has already seen.
 _TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
-_TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
+_TOO_LARGE = "ERR the command has run, but its reply is too large; request less data at a time"
 
-# The first request brings this many members from the end of a queue, and two more for each script.
+# The first request fetches this many members from the ends of a queue, plus two per script.
 _ENDS_MIN = 6
-# Lua tells that it is still busy after about this time.
+# Approximate interval between calls to `Scripts.on_tick`.
 _BUSY_US = 10_000
-# The effects of a longer batch might come too late for its times to live.
+# The effects of a longer batch might arrive too late for its TTLs to be accurate.
 _EFFECTS_US_MAX = 100_000
 
 _log = logging.getLogger("kvstore")
 
 
 class Part(Struct, array_like=True):
-    """The commands of one client, as in `ScriptRun` (`contention.py`)."""
+    """One client's commands. See `ScriptRun` in `contention.py`."""
 
     database: int
     protocol: int
@@ -71,10 +72,11 @@ class Part(Struct, array_like=True):
 
 
 class Run(Struct, array_like=True, tag=1):
-    """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`.
+    """A task that runs `parts` in sequence on one copy. The outcome is `Done`, `Stale` or `Failed`.
 
-    With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`). If they do, and with `may_grow`,
-    the sandbox asks for `More` whenever it has run all parts. With `is_snapshot`, all reads are of one moment.
+    - `may_follow`: records may come from the sandbox's mirror (`mirror.py`).
+    - `may_grow`: when using the mirror, the sandbox requests `MoreParts` each time it runs out.
+    - `is_snapshot`: all reads come from a single snapshot.
     """
 
     root: bytes
@@ -86,31 +88,28 @@ class Run(Struct, array_like=True, tag=1):
 
 
 class More(Struct, array_like=True, tag=8):
-    """Parts that have come while the others ran, at most `after_ms` after the start of the `Run`.
-
-    If `parts` is empty, the sandbox does not ask again.
-    """
+    """Parts that arrived during a `Run`, at most `after_ms` after it started. An empty list ends the batch."""
 
     parts: list[Part]
     after_ms: int = 0
 
 
 class Check(Struct, array_like=True, tag=2):
-    """Compile a script, or load a library. The outcome is `Checked` or `Failed`."""
+    """A task that compiles a script or loads a library. The outcome is `Checked` or `Failed`."""
 
     code: bytes
     is_library: bool
 
 
 class Question(Struct, array_like=True, tag=3):
-    """A question to the gateway. The reply is bytes, or `More`.
+    """A request from a sandbox to the gateway.
 
-    | `kind` | the reply |
+    | `kind` | response |
     |---|---|
-    | `store` | what the store replies to the block of `commands`, which only read, with this `at_ms` |
-    | `more` | `More` |
-    | `libraries` | the packed libraries, or the bytes of an error |
-    | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`). Empty if it is unknown |
+    | `store` | the store's reply to the read-only `commands`, run at `at_ms` |
+    | `more` | `MoreParts` |
+    | `libraries` | the packed libraries, or an encoded error |
+    | `name`, `number` | the translation of the cursor `args[0]` (`cursors.py`), or empty if it is unknown |
     """
 
     kind: Literal["store", "more", "libraries", "name", "number"]
@@ -121,12 +120,12 @@ class Question(Struct, array_like=True, tag=3):
 
 
 class Done(Struct, array_like=True, tag=4):
-    """The reply to each part, also to those of `More`, and what the store has to do for them.
+    """A completed run: one reply per part, including parts that joined later, and the data needed to commit.
 
-    - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
-    - `listed`: the commands that check the ranges of keys that were listed (`kvstore/redis/internal/listings.py`).
-    - `effects`: if there are packed effects, they take the place of the commands and the keys.
-    - `is_confirmed`: one reply of the store has confirmed all that was read.
+    - `commands`, `watched`, `now_ms`: the write commands, the keys read, and the time of the run.
+    - `listed`: commands that validate the key ranges that were listed (`kvstore/redis/internal/listings.py`).
+    - `effects`: packed effects, which replace `commands` and `watched` if present.
+    - `is_confirmed`: all reads came from a single store reply.
     - `has_followed`: the records came from the mirror.
     """
 
@@ -145,7 +144,7 @@ class Done(Struct, array_like=True, tag=4):
 
 
 class Stale(Struct, array_like=True, tag=5):
-    """A key has changed while it was read. Run again. `watched` are the keys that were read until then."""
+    """A key changed while it was being read, so the run must be retried. `watched` lists the keys read so far."""
 
     watched: tuple[WatchedKey, ...]
 
@@ -155,7 +154,7 @@ class Checked(Struct, array_like=True, tag=6):
 
 
 class Failed(Struct, array_like=True, tag=7):
-    """`reply` is an error for the client. `is_late` is true if the task was stopped because its time was over."""
+    """A failed task. `reply` is the error for the client, and `is_late` is true if the task timed out."""
 
     reply: bytes
     is_late: bool = False
@@ -166,13 +165,12 @@ Outcome = Done | Stale | Checked | Failed
 Ask = Callable[[Question], bytes | More]
 
 
-class _TooEarly(Exception):  # it says what has happened
-    """A part of `More` needs something that is older than the part, and that no commit checks: the time, or the
-    libraries."""
+class _TooEarly(Exception):
+    """A part that joined late needs the time or the libraries, which predate it and are not validated at commit."""
 
 
 def keys_of(args: Command) -> Sequence[bytes]:
-    """Return the keys that a call of a script or function names. Raises `CommandError`."""
+    """Return the keys declared by a script or function call. Raises `CommandError`."""
     if len(args) < 3:
         raise wrong_count(args[0].decode(errors="replace"))
     try:
@@ -189,7 +187,7 @@ def keys_of(args: Command) -> Sequence[bytes]:
 
 
 def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> Outcome:
-    """Do a task, and return its outcome. Raises `MemoryError`."""
+    """Execute a task and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
             runner = _Runner(task, scripts, hints, mirror, ask)
@@ -205,12 +203,12 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: A
         return Failed(error(refused.text))
     except TooMuchWork:
         return Failed(error(f"ERR {TooMuchWork.message}"))
-    except DecodeError:  # no node has looked into the records of a mirror, or into those of members
+    except DecodeError:  # nodes send mirror and member records without decoding them
         return Failed(error(DAMAGED))
     except MemoryError:
         raise
     except Exception:
-        _log.exception("a script failed because of a bug")
+        _log.exception("unexpected error while running a script")
         return Failed(INTERNAL_ERROR)
     finally:
         scripts.while_busy = None
@@ -223,10 +221,10 @@ class _Runner:
         self._scripts = scripts
         scripts.while_busy = self._while_busy
         self._hints = hints
-        self._ask = cast("Callable[[Question], bytes]", ask)
-        self._ask_for_more = cast("Callable[[], More]", partial(ask, Question("more")))
+        self._ask = cast("Callable[[Query], bytes]", ask)
+        self._ask_for_more = cast("Callable[[], MoreParts]", partial(ask, Question("more")))
         self._mirror = mirror
-        self._keys: dict[int, list[bytes]] = {}  # the declared ones, by database
+        self._keys: dict[int, list[bytes]] = {}  # declared keys, by database
         for part in task.parts:
             self._keys.setdefault(part.database, []).extend(part.keys)
         self._ends = _ENDS_MIN + 2 * len(task.parts)
@@ -234,25 +232,25 @@ class _Runner:
         self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
         self._copy = Copy(self._fetched, task.root)
         self.parts = list(task.parts)
-        """The parts of the task, and the parts that have joined it."""
+        """The task's initial parts, and any that joined later."""
         self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
-        self._after_ms = 0  # when the last part has come
+        self._after_ms = 0  # arrival of the last part, relative to the start of the run
         self._effects: bytes | None = None
         self._listings = Listings()
         self._commands: list[tuple[bytes, ...]] = []
-        self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
-        self._selected = 0  # the database that the store will use for the next command
-        self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
+        self._sent: set[tuple[int, bytes, bytes]] = set()  # (database, command, key) for `_OFTEN_NO_OP`
+        self._selected = 0  # the database selected at the end of `_commands`
+        self._busy_at_us = -1
 
     def run(self) -> Done | Stale:
-        """Raises `RequestRefused` and `_TooEarly`."""
+        """Run the batch. Raises `RequestRefused` or `_RestartNeeded`."""
         try:
             return self._run()
         except Changed:
             return Stale(self._copy.watched)
 
     def _follow(self) -> bool:
-        """Bring the mirror up to date, with the declared keys. Returns False if it cannot be used."""
+        """Update the mirror and load the declared keys. Return False if the mirror cannot be used."""
         (database, names), *others = self._keys.items()
         return not others and self._mirror.follow(
             self._ask_for_mirror, database, list(dict.fromkeys(names)), self._ends
@@ -260,21 +258,21 @@ class _Runner:
 
     def _run(self) -> Done:
         task, copy, fetched = self._task, self._copy, self._fetched
-        # This asks even without names: the store refuses a client that has no rights.
+        # Send the request even without keys, so that the store can reject an unauthorised client.
         for database, names in () if self._follows else self._keys.items():
             fetched.load(database, list(dict.fromkeys(names)), self._ends)
-        # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
+        # Reload the libraries for every run. Otherwise a delayed or retried call could run code that has been replaced.
         libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if _calls_functions(task.parts) else []
         self._hints.count_run()
         self._expect(self._begin(may_guess=False), task.parts)
         while (replies := self._try(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
-        # A batch without the mirror may be one that has lost because of a wrong guess.
+        # A batch that bypasses the mirror may be a retry caused by a wrong guess.
         self._mirror.note_guesses(were_right=self._follows and not copy.runs)
         read, commands, listed = copy.watched if copy.runs or not self._effects else (), self._commands, []
         if self._listings and not task.is_snapshot:
             listed = self._listings.commands(self._begin(may_guess=False))
-        # The first request was before the parts of `More`. So it may lack writes that their clients have seen.
+        # The first request predates any parts that joined later, so it may miss writes that their clients have seen.
         is_confirmed = fetched.requests == 1 and not (
             self._has_grown or (self._follows and self._mirror.has_met_expired)
         )
@@ -282,7 +280,7 @@ class _Runner:
         done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, listed)
         if copy.runs:
             shared = self._begin(may_guess=False)
-            with suppress(Changed):  # then the result is too old as well, and the store will say so
+            with suppress(Changed):  # the result is then stale too, which the commit will detect
                 for one in _calls_in(self.parts):
                     self._hints.learn(one, shared.database(one.database), read)
         return done
@@ -292,12 +290,12 @@ class _Runner:
         return len(self.parts) > len(self._task.parts)
 
     def _expect(self, shared: Shared, parts: list[Part]) -> None:
-        """Name the keys that the next parts will probably read without declaring them."""
+        """Register the undeclared keys that `parts` are predicted to read."""
         for one in _calls_in(parts):
             self._copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
 
     def _begin(self, *, may_guess: bool) -> Shared:
-        """Return the records as they are in the store."""
+        """Discard the previous attempt and return a fresh view of the fetched records."""
         task, copy = self._task, self._copy
         copy.begin(may_guess=may_guess)
         self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
@@ -307,7 +305,7 @@ class _Runner:
         return shared
 
     def _try(self, libraries: list[Library]) -> list[bytes] | None:
-        """Run all parts, and return their replies. Returns None if the copy has guessed wrong."""
+        """Run all parts and return their replies, or None after a wrong guess."""
         try:
             try:
                 shared = self._begin(may_guess=True)
@@ -316,7 +314,7 @@ class _Runner:
             except (WrongGuess, Changed, _TooEarly):
                 raise
             except Exception:
-                self._copy.check_guesses()  # after a wrong one, a command may fail in any way
+                self._copy.check_guesses()  # a wrong guess can cause arbitrary errors
                 raise
             if not (self._effects and self._mirror.is_trusted):
                 self._copy.check_guesses()
@@ -338,7 +336,7 @@ class _Runner:
         return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
 
     def _while_busy(self) -> None:
-        """Count the time in which a script has called no command as work. It may be in a loop of a wrong guess."""
+        """Count time spent without calling a command as work, in case a wrong guess has caused an infinite loop."""
         work = self._copy.work
         if work.done_us == self._busy_at_us:
             work.spend(_BUSY_US)
@@ -346,7 +344,7 @@ class _Runner:
         self._busy_at_us = work.done_us
 
     def _all_parts(self, shared: Shared) -> Iterator[Part]:
-        """Yield the parts that are known, and then those that come meanwhile."""
+        """Yield the current parts, then any that arrive while they run."""
         yield from self.parts
         while self._may_grow and (more := self._ask_for_more()).parts:
             self.parts += more.parts
@@ -371,7 +369,7 @@ class _Runner:
                     room_bytes -= len(replies[-1])
                 except ReplyTooLarge:
                     if len(self.parts) > 1:
-                        raise RequestRefused(_TOO_LARGE) from None  # alone, it may fit
+                        raise RequestRefused(_TOO_LARGE) from None  # the reply may fit if the part runs alone
                     replies.append(error(_TOO_LARGE))
             all_replies.append(b"".join(replies))
         return all_replies
@@ -399,12 +397,12 @@ class _Runner:
             shared.selected = selected
 
     def _call(self, shared: Shared, args: Command) -> Reply:
-        """Run a command on the copy. If it writes, note it for the store."""
+        """Run a command on the copy and, if it writes, record it for the commit."""
         self._copy.check_old_guesses()
         name, number = args[0].upper(), shared.selected.number
         writes = name in _WRITES
         if writes:
-            shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
+            shared.rewind_random()  # the store skips reads, so SPOP would otherwise pick another member there
         if name in _TELL_TIME:
             if self._has_grown:
                 raise _TooEarly
@@ -436,11 +434,11 @@ class _Runner:
         return reply
 
     def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
-        """Run commands that read on the store, as `Ask` in `copy.py` says."""
+        """Run read-only commands on the store. Implements `ReadStore` in `copy.py`."""
         return _replies(self._ask(Question("store", database=database, commands=commands)), len(commands))
 
     def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
-        """Do the same as `_ask_store`. The first command may be `AT`."""
+        """Read from the store on behalf of the mirror. The first command may be `AT`."""
         is_past = commands[0][0] == AT
         reply = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
         self._mirror.replies_bytes += len(reply)
@@ -461,7 +459,7 @@ def _calls_functions(parts: list[Part]) -> bool:
 
 
 def _replies(reply: bytes, count: int) -> list[Any]:
-    """Return the replies in a reply of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
+    """Parse `count` replies from a block's reply. Raises `TooLarge`, `Denied` or `RequestRefused`."""
     if reply == block_replies.TOO_LARGE:
         raise TooLarge
     if reply[:1].isalpha():
@@ -472,7 +470,7 @@ def _replies(reply: bytes, count: int) -> list[Any]:
 
 
 def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
-    """Run a command of `_OFTEN_IDLE`. Return its reply, and False if it surely has changed nothing."""
+    """Run an `_OFTEN_NO_OP` command. Return its reply and whether it may have changed anything."""
     seed, key = shared.seed, shared.selected.find(args[1])
     if key is None:
         reply = run_one(shared, args)
@@ -485,12 +483,12 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
         key.is_changed |= before[0]
         key.table.is_changed |= before[1]
     if not has_changed:
-        shared.seed = seed  # the store goes on with the same random numbers
+        shared.seed = seed  # stay in step with the store, which skips this command
     return reply, has_changed
 
 
 def _unless_error(reply: bytes) -> bytes:
-    """Return a reply of the gateway. Raises `RequestRefused` if it is an error."""
+    """Return the reply unchanged, or raise `RequestRefused` if it is an error."""
     if reply[:1] == b"-":
         raise RequestRefused(decoded(reply[1:].rstrip()))
     return reply

@@ -1,12 +1,12 @@
-"""The processes in which scripts run. `python -m kvstore.redis.gateway.scripts.sandbox` is such a process.
+"""The subprocesses that run scripts, each started as `python -m kvstore.redis.gateway.scripts.sandbox`.
 
-Lua can stop a script only between two of its instructions. One call of `string.find` can take years, and `table.sort`,
-`string.rep` or the compiler many seconds. A thread cannot be ended from outside, but a process can. So the gateway runs
-no Lua itself. If a sandbox takes too long, the gateway kills it. If it crashes or has no memory left, only its own
-clients get an error. A sandbox changes nothing (`runs.py`), so it may end at any moment.
+Lua can interrupt a script only between instructions, but a single `string.find` can take years, and `table.sort`,
+`string.rep` or the compiler many seconds. Threads cannot be killed, so the gateway runs all Lua in subprocesses and
+kills those that take too long. A crash or memory exhaustion affects only that sandbox's clients. A sandbox never
+modifies the store (`runs.py`), so it is always safe to kill.
 
-A sandbox starts when it is needed, and has neither the access key nor the connections of the gateway. Each access key
-has a share of the sandboxes (`kvstore/shares.py`).
+Sandboxes start on demand and inherit neither the gateway's access key nor its connections. Each access key gets a fair
+share of them (`kvstore/shares.py`).
 """
 
 from __future__ import annotations
@@ -35,36 +35,40 @@ from kvstore.redis.gateway.scripts.runs import EVAL, Failed, More, Outcome, Ques
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 
-# One key gets four. An idle one takes about 40 MiB.
+# One access key can use four. An idle sandbox takes about 40 MiB.
 SANDBOXES_MAX = 8
-# Lua has 64 MiB of this. The rest is for the copy of the records, and for the largest reply in its three forms.
+# Lua gets 64 MiB of this. The rest holds the copied records and three representations of the largest reply.
 _MEMORY_BYTES_MAX = 1024 * 1024 * 1024
 _MESSAGE_BYTES_MAX = REPLY_BYTES_MAX + 16 * 1024 * 1024
-# Most messages fit into this, so they are read without a pause.
+# Large enough to read most messages without pausing the transport.
 _BUFFER_BYTES = 1024 * 1024
-# A start takes half a second. This limit is for a machine that is very busy.
+# Startup normally takes half a second, but can be much slower on an overloaded machine.
 _START_S = 60.0
-# If the gateway was killed, the system ends a sandbox after this much CPU time for one task.
+# CPU limit per task, which makes the OS terminate a runaway sandbox if the gateway has died.
 _ORPHAN_S = 10.0
 _IDLE_S = 60.0
 TOGETHER_S = 1.5
-"""How long scripts may run together. If they are killed then, each of them still has time to run alone."""
-# A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
+"""The time limit for a batch. If the batch is killed, each script still has time to run alone."""
+# Size of a sandbox's script cache. Applications have a few dozen scripts, and a large one is 50 kB.
 _TEXTS_BYTES_MAX = 8 * 1024 * 1024
 _TEXT_OVERHEAD_BYTES = 128
-# Python searches for garbage after this many new objects. It does so between two tasks, when nobody waits for it.
+# Garbage collection thresholds, which shift most collections to the idle time between tasks.
 _GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
-_TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
-_CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
+_TOO_LONG = error(
+    "ERR the script or command ran for too long and was stopped; nothing was changed. Split it into smaller steps"
+)
+_CRASHED = error(
+    "ERR the script or command needed too much memory or crashed; nothing was changed. Split it into smaller steps"
+)
 
 AskGateway = Callable[[Question], Awaitable[bytes | More]]
 _Work = TypeVar("_Work", bound=Task | More)
 
 
 class _Order(Struct, array_like=True):
-    """A task on its way to a sandbox. Each script in it is only a number: its place in the sandbox's list of texts.
+    """A task as sent to a sandbox, with each script replaced by its index in the sandbox's script cache.
 
-    The sandbox keeps the first `kept` texts of this list, and adds the new `texts`.
+    The sandbox truncates its cache to `kept` entries, then appends `texts`.
     """
 
     task: Task | More
@@ -77,32 +81,34 @@ _decode_report: Callable[[bytes | bytearray], Outcome | Question] = msgpack.Deco
 
 
 class Sandbox(Protocol):
-    """Does one task at a time. If `is_open` is false, it takes no more."""
+    """Runs one task at a time, for as long as `is_open` is true."""
 
     is_open: bool
 
     async def start(self) -> None:
-        """Return when it is ready. Raises `OSError`."""
+        """Wait until the sandbox is ready. Raises `OSError`."""
 
     async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
-        """Do a task. The time that `ask` takes does not count for `limit_s`. If more parts join the task, all of
-        them have at most `TOGETHER_S` from then on."""
+        """Run a task. Time spent in `send_query` does not count towards `limit_s`.
+
+        If more parts join, the remaining time is capped at `BATCH_TIMEOUT_S`.
+        """
 
     def close(self) -> None:
-        """End it at once, even in the middle of a task."""
+        """Terminate the sandbox immediately, even during a task."""
 
 
 class SandboxProcess:
-    """A `Sandbox` in a process of its own."""
+    """A `Sandbox` that runs in a subprocess."""
 
     def __init__(self) -> None:
-        """Raises `OSError`."""
+        """Spawn the process. Raises `OSError`."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
         self._socket, theirs = socket.socketpair()
         with theirs:
             try:
-                # In a session of its own, Ctrl-C reaches only the gateway.
+                # Use a new session so that Ctrl-C reaches only the gateway.
                 self._process = subprocess.Popen(  # noqa: S603  # our own program
                     [sys.executable, "-P", "-m", __name__],
                     stdin=theirs.fileno(),
@@ -114,7 +120,7 @@ class SandboxProcess:
                 raise
         self.is_open = True
         self._writer: asyncio.StreamWriter | None = None
-        self._numbers: dict[bytes, bytes] = {}  # of the scripts whose texts the process has
+        self._numbers: dict[bytes, bytes] = {}  # source -> index in the sandbox's cache
         self._texts_bytes = 0
 
     async def start(self) -> None:
@@ -122,7 +128,7 @@ class SandboxProcess:
         await self._receive(_START_S)
 
     async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
-        assert self._writer is not None, "it has started"
+        assert self._writer is not None, "the sandbox has not been started"
         message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
         while self.is_open and limit_s > 0:
             began = now()
@@ -170,7 +176,7 @@ class SandboxProcess:
         return _Order(_with_scripts(task, number_of), kept, texts)
 
     async def _receive(self, limit_s: float) -> bytes:
-        """Return the next message. Raises `OSError`, which is a `TimeoutError` after `limit_s`."""
+        """Return the next message. Raises `TimeoutError` after `limit_s`, or another `OSError` on failure."""
         try:
             async with asyncio.timeout(limit_s):
                 size_bytes = int.from_bytes(await self._reader.readexactly(4), "big")
@@ -178,23 +184,23 @@ class SandboxProcess:
                     raise ConnectionError(f"a message of {size_bytes} bytes is too large")
                 return await self._reader.readexactly(size_bytes)
         except asyncio.IncompleteReadError:
-            raise ConnectionError("the sandbox has ended") from None
+            raise ConnectionError("the sandbox has exited") from None
 
 
 class Sandboxes:
-    """All sandboxes of a gateway."""
+    """The gateway's pool of sandboxes."""
 
     def __init__(self, make: Callable[[], Sandbox] = SandboxProcess, most: int = SANDBOXES_MAX) -> None:
         self._make = make
         self._most = most
         self._usage = Usage()
-        self._idle: list[tuple[Sandbox, float]] = []  # with the time since when; the newest one is last
+        self._idle: list[tuple[Sandbox, float]] = []  # (sandbox, idle since), newest last
         self._busy: set[Sandbox] = set()
         self._waiting: list[tuple[Caller, asyncio.Future[None]]] = []
 
     @asynccontextmanager
     async def lent(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
-        """Lend a sandbox for a block. Raises `Unavailable` if the caller gets none before the time `until`."""
+        """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before the deadline `until`."""
         loop = asyncio.get_running_loop()
         intent: asyncio.Future[None] = loop.create_future()
         self._waiting.append((caller, intent))
@@ -212,7 +218,7 @@ class Sandboxes:
                 if is_new:
                     await sandbox.start()
             except OSError as failure:
-                raise GatewayBusy(f"the gateway cannot start a process for scripts: {failure}") from failure
+                raise GatewayBusy(f"the gateway cannot start a script sandbox: {failure}") from failure
             yield sandbox
             if sandbox.is_open:
                 self._busy.remove(sandbox)
@@ -235,19 +241,18 @@ class Sandboxes:
                 intent.set_result(None)
 
     def trim(self) -> None:
-        """End the sandboxes that were not needed lately. One stays."""
+        """Close sandboxes that have been idle for `_IDLE_S`, always keeping one."""
         while len(self._idle) > 1 and self._idle[0][1] < asyncio.get_running_loop().time() - _IDLE_S:
             self._idle.pop(0)[0].close()
 
     def close(self) -> None:
-        """End all sandboxes."""
         for sandbox in (*self._busy, *[sandbox for sandbox, _ in self._idle]):
             sandbox.close()
         self._idle.clear()
 
 
 def _with_scripts(task: _Work, change: Callable[[bytes], bytes]) -> _Work:
-    """Return the task with `change(script)` in the place of each script."""
+    """Return the task with `transform` applied to each script."""
 
     def changed(command: Command) -> Command:
         is_script = len(command) > 1 and command[0].upper() in EVAL
@@ -263,7 +268,7 @@ def _framed(message: bytes) -> bytes:
     return len(message).to_bytes(4, "big") + message
 
 
-# --- in the sandbox ---------------------------------------------------------------------------------------------------
+# --- subprocess side --------------------------------------------------------------------------------------------------
 
 
 def _send(to: socket.socket, message: bytes) -> None:
@@ -281,13 +286,13 @@ def _read(source: socket.socket, size_bytes: int) -> bytearray:
     while missing:
         count = source.recv_into(missing)
         if not count:
-            raise ConnectionError("the other process has ended")
+            raise ConnectionError("the gateway closed the connection")
         missing = missing[count:]
     return data
 
 
 def _receive_order(gateway: socket.socket, texts: list[bytes]) -> Task | More:
-    """Return what the next `_Order` brings, with the texts of its scripts. Raises `OSError`."""
+    """Receive the next task and restore its script sources. Raises `OSError`."""
     order = _decode_order(_receive(gateway))
     texts[order.kept :] = order.texts
     return _with_scripts(order.task, lambda number: texts[int(number)])
@@ -298,19 +303,19 @@ def _ask(gateway: socket.socket, texts: list[bytes], question: Question) -> byte
         _send(gateway, msgpack.encode(question))
         return cast(More, _receive_order(gateway, texts)) if question.kind == "more" else bytes(_receive(gateway))
     except OSError:
-        sys.exit()  # the gateway has ended
+        sys.exit()  # the gateway has exited
 
 
 def _serve() -> None:
-    """Do the tasks that come on the standard input, until the gateway ends."""
-    if sys.platform == "linux":  # other systems do not keep this limit
+    """Run tasks received on standard input until the gateway exits."""
+    if sys.platform == "linux":  # other systems do not enforce this limit
         hard = resource.getrlimit(resource.RLIMIT_AS)[1]
         most = _MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, _MEMORY_BYTES_MAX)
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     scripts, hints, mirror = Scripts(), Hints(), Mirror()
     texts: list[bytes] = []
-    gc.freeze()  # otherwise each search for garbage would pass all modules
+    gc.freeze()  # exclude the imported modules from future collections
     gc.set_threshold(_GARBAGE_IN_TASK_MAX)
     with socket.socket(fileno=0) as gateway:
         try:
@@ -322,7 +327,7 @@ def _serve() -> None:
                 if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
                     gc.collect()
         except (OSError, MemoryError):
-            return  # the gateway has ended, or tells the client
+            return  # the gateway has either exited or will report the crash
 
 
 if __name__ == "__main__":
