@@ -23,8 +23,8 @@ from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import Outcome, Question, Task, carry_out
-from kvstore.redis.gateway.scripts.sandbox import AskGateway, Sandboxes
+from kvstore.redis.gateway.scripts.runs import Outcome, Query, Task, execute_task
+from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 
 # A simulated second may take many real ones, and a script must not end because of that.
 _SCRIPT_SECONDS_MAX = 3600.0
@@ -44,13 +44,11 @@ class OwnSandbox:
 
     async def start(self) -> None: ...
 
-    async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
-        stack = greenlet(carry_out)
+    async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
+        stack = greenlet(execute_task)
         try:
-            report: Outcome | Question = stack.switch(
-                task, self._scripts, self._hints, self._mirror, getcurrent().switch
-            )
-            while isinstance(report, Question):
+            report: Outcome | Query = stack.switch(task, self._scripts, self._hints, self._mirror, getcurrent().switch)
+            while isinstance(report, Query):
                 report = stack.switch(await answer(report))
             return report
         finally:

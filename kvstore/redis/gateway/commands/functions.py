@@ -11,9 +11,9 @@ from kvstore.redis.gateway.commands.scripts import run_code
 from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.libraries import Library, packed, unpacked
-from kvstore.redis.gateway.scripts.lua_values import decoded
-from kvstore.redis.gateway.scripts.runs import keys_of
+from kvstore.redis.gateway.scripts.libraries import Library, pack_libraries, unpack_libraries
+from kvstore.redis.gateway.scripts.lua_values import to_str
+from kvstore.redis.gateway.scripts.runs import declared_keys
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import Members, Reply
 
@@ -23,7 +23,7 @@ from kvstore.redis.protocol.reply import Members, Reply
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
     with suppress(CommandError):  # the sandbox reports this error after looking up the function
-        keys = list(keys_of(args))
+        keys = list(declared_keys(args))
     run_code(connection, args, keys)
 
 
@@ -45,14 +45,14 @@ async def _run(connection: Connection, args: Command) -> Reply:
         case [b"LOAD", *options, code]:
             for option in options:
                 if option.upper() != b"REPLACE":
-                    raise CommandError(f"ERR Unknown option given: {decoded(option)}")
+                    raise CommandError(f"ERR Unknown option given: {to_str(option)}")
             library = await _compile_library(connection, code)
-            await registry.change(
+            await registry.update(
                 store, lambda old: _merge_libraries(old, [library], replaces=bool(options), quote="'"), until
             )
             return library.name
         case [b"DELETE", name]:
-            await registry.change(store, lambda old: _remove_library(old, name), until)
+            await registry.update(store, lambda old: _remove_library(old, name), until)
         case [b"FLUSH"] | [b"FLUSH", _]:
             if len(args) == 3 and args[2].upper() not in (b"SYNC", b"ASYNC"):
                 raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
@@ -61,7 +61,7 @@ async def _run(connection: Connection, args: Command) -> Reply:
             await _restore(connection, payload, args[3].upper() if len(args) == 4 else b"APPEND")
         case [b"DUMP"]:
             _, libraries = await registry.read(until)
-            return packed(libraries)
+            return pack_libraries(libraries)
         case [b"LIST", *options]:
             _, libraries = await registry.read(until)
             return _list_libraries(libraries, options)
@@ -92,14 +92,14 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
     if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
         raise CommandError("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
     try:
-        dumped = unpacked(payload)
+        dumped = unpack_libraries(payload)
     except ValueError:
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
     new = [await _compile_library(connection, library.code) for library in dumped]
     if policy == b"FLUSH":
         await backend.libraries.replace(store, _merge_libraries([], new, replaces=False), until)
     else:
-        await backend.libraries.change(
+        await backend.libraries.update(
             store, lambda old: _merge_libraries(old, new, replaces=policy == b"REPLACE"), until
         )
 
@@ -112,7 +112,7 @@ def _merge_libraries(old: list[Library], new: list[Library], *, replaces: bool, 
     by_name = {library.name: library for library in old}
     for library in new:
         if by_name.pop(library.name, None) is not None and not replaces:
-            raise CommandError(f"ERR Library {quote}{decoded(library.name)}{quote} already exists")
+            raise CommandError(f"ERR Library {quote}{to_str(library.name)}{quote} already exists")
         by_name[library.name] = library
     return list(by_name.values())
 
@@ -130,7 +130,7 @@ def _list_libraries(libraries: list[Library], options: list[bytes]) -> Reply:
         if option.upper() == b"WITHCODE" and not with_code:
             with_code = True
         elif option.upper() != b"LIBRARYNAME" or name_pattern is not None:
-            raise CommandError(f"ERR Unknown argument {decoded(option)}")
+            raise CommandError(f"ERR Unknown argument {to_str(option)}")
         elif (name_pattern := next(rest, None)) is None:
             raise CommandError("ERR library name argument was not given")
     names = matching_names(

@@ -84,7 +84,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
             "used_memory_human": None if size_bytes is None else _format_size(size_bytes),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
-            "number_of_cached_scripts": backend.texts.count if sees_all else None,
+            "number_of_cached_scripts": backend.script_cache.count if sees_all else None,
         },
         "Persistence": {
             "loading": 0,

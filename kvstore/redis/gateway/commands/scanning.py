@@ -9,7 +9,7 @@ from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
 from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.reply import error
 
@@ -47,7 +47,7 @@ def flush(connection: Connection, args: Command) -> None:
             return None
         if is_first:
             return reply
-        reason = decoded(reply[1:].rstrip())
+        reason = to_str(reply[1:].rstrip())
         return error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {reason}")
 
     connection.run(command, partial(on_reply, is_first=True), writes=True)

@@ -9,8 +9,8 @@ from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
-from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, keys_of
-from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
+from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, declared_keys
+from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS, resolve_scripts
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import error
 
@@ -20,13 +20,13 @@ from kvstore.redis.protocol.reply import error
 @handler("EVALSHA", -3, Permission.REDIS)
 @handler("EVALSHA_RO", -3, Permission.REDIS)
 def run_script(connection: Connection, args: Command) -> bytes | None:
-    keys, texts = keys_of(args), connection.backend.texts
-    if (command := texts.with_known_text(args)) is not None:
+    keys, script_cache = declared_keys(args), connection.backend.script_cache
+    if (command := script_cache.resolve_cached(args)) is not None:
         run_code(connection, command, keys)
         return None
 
     async def fetch_and_run() -> None:
-        (command,) = await with_texts(texts, [args])
+        (command,) = await resolve_scripts(script_cache, [args])
         if command == args:
             raise CommandError(NO_SCRIPT)
         run_code(connection, command, keys)
@@ -74,29 +74,29 @@ class _Pipeline:
     def _to_part(self, args: Command) -> Part | None:
         """Convert a command to a `Part`, or return None if it cannot join the batch."""
         connection = self._connection
-        if args[0].upper() not in RUN_LUA:
+        if args[0].upper() not in LUA_COMMANDS:
             return None
         try:
-            keys = keys_of(args)
+            keys = declared_keys(args)
         except CommandError:
             return None
-        command = connection.backend.texts.with_known_text(args)
+        command = connection.backend.script_cache.resolve_cached(args)
         return None if command is None else Part(connection.database, connection.protocol, [command], keys)
 
 
 @handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Permission.REDIS))
 def script(connection: Connection, args: Command) -> bytes | None:
-    texts, subcommand = connection.backend.texts, args[1].upper()
+    script_cache, subcommand = connection.backend.script_cache, args[1].upper()
 
     async def load() -> bytes:
         await connection.backend.runner_for(connection.store).check(args[2], connection.until, is_library=False)
-        return connection.encode(await texts.load(args[2]))
+        return connection.encode(await script_cache.load(args[2]))
 
     async def exists() -> bytes:
-        return connection.encode([int(await texts.find(sha) is not None) for sha in args[2:]])
+        return connection.encode([int(await script_cache.find(sha) is not None) for sha in args[2:]])
 
     async def flush() -> bytes:
-        await texts.forget_all(connection.store.client)
+        await script_cache.flush(connection.store.client)
         return connection.encode("OK")
 
     if subcommand == b"LOAD" and len(args) == 3:

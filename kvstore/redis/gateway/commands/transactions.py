@@ -18,8 +18,8 @@ from kvstore.redis.gateway.connections.rights import Permission
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
-from kvstore.redis.gateway.scripts.runs import keys_of
-from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
+from kvstore.redis.gateway.scripts.runs import declared_keys
+from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS, resolve_scripts
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import NO_LIST, error
@@ -109,7 +109,7 @@ class _Execution:
     def start(self) -> None:
         connection, commands = self._connection, self._store_commands
         names = {args[0].upper() for args in commands}
-        if names & RUN_LUA or names & WITH_CURSOR.keys():
+        if names & LUA_COMMANDS or names & WITH_CURSOR.keys():
             self._run_in_sandbox()
             return
         writes = any(COMMANDS[name].writes for name in names)
@@ -122,11 +122,11 @@ class _Execution:
         connection = self._connection
 
         async def run() -> None:
-            commands = await with_texts(connection.backend.texts, self._store_commands)
+            commands = await resolve_scripts(connection.backend.script_cache, self._store_commands)
             keys: list[bytes] = []
             for args in self._store_commands:
                 name = args[0].upper()
-                keys += keys_of(args) if name in RUN_LUA else COMMANDS[name].keys.of(args)
+                keys += declared_keys(args) if name in LUA_COMMANDS else COMMANDS[name].keys.of(args)
             until = connection.until
             script_run = ScriptRun(
                 connection.database, connection.protocol, commands, keys, self._on_reply, until, self._watched

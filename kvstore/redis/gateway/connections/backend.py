@@ -19,7 +19,7 @@ from kvstore.redis.gateway.cluster.watches import Watches
 from kvstore.redis.gateway.scripts.libraries import Libraries
 from kvstore.redis.gateway.scripts.runner import Runner
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.redis.gateway.scripts.texts import Texts
+from kvstore.redis.gateway.scripts.texts import ScriptCache
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.shares import ADMINS, TimeShares, Usage
 
@@ -57,7 +57,7 @@ class Backend:
         self._tasks: set[asyncio.Task[None]] = set()
         self.channels = Channels(self.time)
         self.libraries = Libraries(client, REDIS_ROOT)
-        self.texts = Texts(client, REDIS_ROOT)
+        self.script_cache = ScriptCache(client, REDIS_ROOT)
         self.address = ""
         self.replicas = 0
         self.run_id = f"{self.rng.getrandbits(160):040x}"

@@ -58,8 +58,8 @@ from kvstore.redis.gateway.connections.statistics import Statistics
 from kvstore.redis.gateway.resp.replies import MutedBuffer
 from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, Oversized, RequestParser, size_of
 from kvstore.redis.gateway.scripts.contention import ScriptRun
-from kvstore.redis.gateway.scripts.runs import keys_of
-from kvstore.redis.gateway.scripts.texts import RUN_LUA
+from kvstore.redis.gateway.scripts.runs import declared_keys
+from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS
 from kvstore.redis.internal.uploads import TOO_LARGE
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError, wrong_count
@@ -181,8 +181,8 @@ class Transaction:
                 raise CommandError(args.text)
             if len(self.commands) >= BLOCK_COMMANDS_MAX or self.size_bytes > _TRANSACTION_BYTES_MAX:
                 raise CommandError(TOO_LARGE)
-            if name in RUN_LUA:
-                keys_of(args)
+            if name in LUA_COMMANDS:
+                declared_keys(args)
                 self.permissions[HANDLERS[name].check(args)] = None
             elif name in HANDLERS and HANDLERS[name].is_local:
                 self.permissions[HANDLERS[name].check(args)] = None

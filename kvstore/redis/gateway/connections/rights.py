@@ -12,7 +12,7 @@ from enum import Enum, auto
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Block
 from kvstore.redis.gateway.cluster.store import Store, rejection_reply
-from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.storage.database import MESSAGES
 from kvstore.shares import ADMINS
@@ -51,7 +51,7 @@ async def check_permission(permission: Permission, store: Store, until: float) -
     if permission is Permission.REDIS:
         reply, _ = await store.execute(Block(0, 3, ((b"PING",),)), writes=False, until=until)
         if reply[:1] != b"+":
-            raise CommandError(decoded((rejection_reply(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
+            raise CommandError(to_str((rejection_reply(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
         store.authorized_until = now + _PERMISSION_CACHE_S
     elif permission is Permission.MESSAGES:
         try:

@@ -31,21 +31,21 @@ from kvstore.protocol.intents import INTENT_KEYS_MAX
 from kvstore.protocol.model import WatchedKey
 from kvstore.redis.gateway.cluster.store import OnReply
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.runs import More, Part
+from kvstore.redis.gateway.scripts.runs import MoreParts, Part
 
 # Resetting too early costs one failed batch, whereas an unnecessary intent costs one round trip.
-_QUIET_S, _REMEMBERED_S = 2.0, 30.0
+_QUIET_S, _LIFETIME_S = 2.0, 30.0
 # Limit on keys mapped to queues. With the longest names, they take 4 MiB.
 _KEYS_MAX = 1024
 # With more queues, batches would be small and would hold their intents while waiting for a sandbox.
-_LINES_MAX = 8
+_QUEUES_MAX = 8
 # The other half of an intent is reserved for declared keys.
-_LINE_KEYS_MAX = INTENT_KEYS_MAX // 2
+_QUEUE_KEYS_MAX = INTENT_KEYS_MAX // 2
 # In a larger batch, the first script would wait too long for the last.
-_TOGETHER_MAX = 64
-_TOGETHER_BYTES_MAX = 8 * 1024 * 1024
+_BATCH_SCRIPTS_MAX = 64
+_BATCH_BYTES_MAX = 8 * 1024 * 1024
 # Scripts may join a running batch for this long. They share its timestamp, which must not be too old.
-_GROWS_S = 0.05
+_JOIN_WINDOW_S = 0.05
 
 
 class Pipeline(Protocol):
@@ -56,7 +56,7 @@ class Pipeline(Protocol):
 
     parts: list[Part]
 
-    def join(self, most: int) -> None:
+    def join(self, limit: int) -> None:
         """Add up to `limit` of the scripts received so far."""
 
     def unbatch(self) -> None:
@@ -96,46 +96,46 @@ class ScriptRun(Struct):
         return sum([sum(map(len, command)) for command in self.commands])
 
     @property
-    def script(self) -> int:
+    def script_hash(self) -> int:
         """A hash of the first few command names and their first arguments, which for EVAL is the script's source."""
         return hash(tuple([word for command in self.commands[:4] for word in command[:2]]))
 
 
-class Line:
+class RunQueue:
     """A queue of runs that are processed in batches. `worker` is the task that takes the next batch."""
 
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
-        self.contested: dict[bytes, None] = {}  # record keys, newest last
-        self.last_intent: frozenset[bytes] = frozenset()
+        self.contended: dict[bytes, None] = {}  # record keys, newest last
+        self.last_intent_keys: frozenset[bytes] = frozenset()
         self.worker: asyncio.Task[None] | None = None
 
     def take(self) -> list[ScriptRun]:
         """Dequeue the next batch of runs."""
         runs = list[ScriptRun]()
-        self.add_to(runs, lambda _: True)
+        self.fill_batch(runs, lambda _: True)
         return runs
 
-    def add_to(self, runs: list[ScriptRun], may_join: Callable[[ScriptRun], bool]) -> None:
+    def fill_batch(self, runs: list[ScriptRun], may_join: Callable[[ScriptRun], bool]) -> None:
         """Move as many waiting runs to `runs` as fit in one batch, then add their pipelined scripts."""
         waiting, size_bytes = self.waiting, sum([run.size_bytes for run in runs[1:]])
-        room = _TOGETHER_MAX - sum([len(run.parts) for run in runs])
-        while waiting and room > 0 and may_join(waiting[0]):
+        capacity = _BATCH_SCRIPTS_MAX - sum([len(run.parts) for run in runs])
+        while waiting and capacity > 0 and may_join(waiting[0]):
             if runs:
                 size_bytes += waiting[0].size_bytes
-                if size_bytes > _TOGETHER_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
+                if size_bytes > _BATCH_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
                     break
                 # The store checks WATCH before the batch, so it would miss writes by earlier runs in the same batch.
                 if waiting[0].watched:
                     break
             runs.append(waiting.popleft())
-            room -= len(runs[-1].parts)
+            capacity -= len(runs[-1].parts)
         # Divide the remaining capacity among the pipelines, so that a long one cannot starve other clients.
-        for place, run in enumerate(runs):
+        for index, run in enumerate(runs):
             if run.pipeline is not None and not run.runs_alone:
-                room += len(run.pipeline.parts)
-                run.pipeline.join((room - len(run.pipeline.parts)) // (len(runs) - place))
-                room -= len(run.pipeline.parts)
+                capacity += len(run.pipeline.parts)
+                run.pipeline.join((capacity - len(run.pipeline.parts)) // (len(runs) - index))
+                capacity -= len(run.pipeline.parts)
 
 
 class Batch:
@@ -144,139 +144,139 @@ class Batch:
     New runs may join during execution, so the sandbox can start on the first scripts while others are still arriving.
     """
 
-    def __init__(self, line: Line, runs: list[ScriptRun]) -> None:
+    def __init__(self, queue: RunQueue, runs: list[ScriptRun]) -> None:
         """Runs that join are appended to `runs`."""
-        self._line, self._runs = line, runs
-        self._began = asyncio.get_running_loop().time()
-        self._places = [place for place, run in enumerate(runs) for _ in run.parts]  # one per part
+        self._queue, self._runs = queue, runs
+        self._started_at = asyncio.get_running_loop().time()
+        self._run_indexes = [index for index, run in enumerate(runs) for _ in run.parts]  # one per part
 
-    def grow(self, left_min_s: float) -> More:
+    def grow(self, remaining_min_s: float) -> MoreParts:
         """Add and return waiting scripts that have at least `remaining_min_s` left and have not had a conflict."""
         now, runs = asyncio.get_running_loop().time(), self._runs
-        if now > self._began + _GROWS_S:
-            return More([])
-        known, parts = Counter(self._places), list[Part]()
-        self._line.add_to(runs, lambda run: run.lost_s is None and run.until >= now + left_min_s)
-        for place, run in enumerate(runs):
-            new = run.parts[known[place] :]
-            parts += new
-            self._places += [place] * len(new)
-        return More(parts, ceil(1000 * (now - self._began)))
+        if now > self._started_at + _JOIN_WINDOW_S:
+            return MoreParts([])
+        part_counts, parts = Counter(self._run_indexes), list[Part]()
+        self._queue.fill_batch(runs, lambda run: run.lost_s is None and run.until >= now + remaining_min_s)
+        for index, run in enumerate(runs):
+            new_parts = run.parts[part_counts[index] :]
+            parts += new_parts
+            self._run_indexes += [index] * len(new_parts)
+        return MoreParts(parts, ceil(1000 * (now - self._started_at)))
 
-    def by_run(self, replies: list[bytes]) -> list[bytes]:
+    def sort_replies(self, replies: list[bytes]) -> list[bytes]:
         """Reorder replies from execution order to the order of their runs."""
-        return [reply for _, reply in sorted(zip(self._places, replies, strict=True), key=itemgetter(0))]
+        return [reply for _, reply in sorted(zip(self._run_indexes, replies, strict=True), key=itemgetter(0))]
 
 
-class Lines:
+class RunQueues:
     """The run queues of one access key. Contended keys are identified by record keys, which start with `root`."""
 
     def __init__(self, root: bytes) -> None:
         self._root = root
-        self.common = Line()
-        self._lines: list[Line] = []
-        self._by_key: dict[bytes, Line] = {}
-        self._by_script: dict[int, Line] = {}
-        self._was_needed = False
-        self._forgetting: asyncio.TimerHandle | None = None
+        self.common = RunQueue()
+        self._queues: list[RunQueue] = []
+        self._by_key: dict[bytes, RunQueue] = {}
+        self._by_script: dict[int, RunQueue] = {}
+        self._saw_contention = False
+        self._reset_timer: asyncio.TimerHandle | None = None
 
-    def record(self, database: int, key: bytes) -> bytes:
+    def record_key(self, database: int, key: bytes) -> bytes:
         return self._root + b"%d/%b" % (database, key)
 
-    def of(self, run: ScriptRun) -> Line:
+    def queue_for(self, run: ScriptRun) -> RunQueue:
         """Return the queue that `run` belongs in."""
-        if not self._lines:
+        if not self._queues:
             return self.common
-        for key in self._declared(run):
+        for key in self._declared_keys(run):
             if key in self._by_key:
                 return self._by_key[key]
-        return self._by_script.get(run.script, self.common)
+        return self._by_script.get(run.script_hash, self.common)
 
-    def wanted(self, line: Line) -> list[bytes]:
+    def plan_intent(self, queue: RunQueue) -> list[bytes]:
         """Return the keys for a queue's next intent, most important first. May merge an overlapping queue into it."""
-        declared = chain.from_iterable(map(self._declared, islice(line.waiting, _TOGETHER_MAX)))
-        keys = list(dict.fromkeys(chain(line.contested, islice(declared, 4 * INTENT_KEYS_MAX))))
-        line.last_intent = frozenset(keys[:INTENT_KEYS_MAX])
-        for other in self._lines if line in self._lines else ():
-            if other is not line and not line.last_intent.isdisjoint(other.last_intent):
-                self._merge(other, line)
+        declared = chain.from_iterable(map(self._declared_keys, islice(queue.waiting, _BATCH_SCRIPTS_MAX)))
+        keys = list(dict.fromkeys(chain(queue.contended, islice(declared, 4 * INTENT_KEYS_MAX))))
+        queue.last_intent_keys = frozenset(keys[:INTENT_KEYS_MAX])
+        for other in self._queues if queue in self._queues else ():
+            if other is not queue and not queue.last_intent_keys.isdisjoint(other.last_intent_keys):
+                self._merge(other, queue)
                 break
         return keys
 
-    def _merge(self, old: Line, line: Line) -> None:
+    def _merge(self, old: RunQueue, queue: RunQueue) -> None:
         """Redirect future runs from `old` to `queue`. Runs already in `old` still use write intents."""
-        self._lines.remove(old)
-        self._learn(line, list(old.contested))
-        self._by_key = {key: line if one is old else one for key, one in self._by_key.items()}
-        self._by_script = {script: line if one is old else one for script, one in self._by_script.items()}
+        self._queues.remove(old)
+        self._add_contended(queue, list(old.contended))
+        self._by_key = {key: queue if current is old else current for key, current in self._by_key.items()}
+        self._by_script = {script: queue if current is old else current for script, current in self._by_script.items()}
 
-    def note_loss(self, line: Line, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
+    def record_conflict(self, queue: RunQueue, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
         """Record that a batch from `queue` conflicted on `keys`, which is empty if they are unknown."""
         if len(self._by_key) + len(self._by_script) > _KEYS_MAX - INTENT_KEYS_MAX:
-            self._forget()
+            self._reset()
         undeclared = dict.fromkeys(keys[:INTENT_KEYS_MAX])
-        contested = frozenset(undeclared)
+        contended = frozenset(undeclared)
         for run in runs:
-            own = [key for key in self._declared(run) if key in contested]
-            if own:
-                joined = self._line_for(run)
-                self._learn(joined, own)
-                for key in own:
-                    self._by_key.setdefault(key, joined)
+            run_keys = [key for key in self._declared_keys(run) if key in contended]
+            if run_keys:
+                target = self._dedicated_queue(run)
+                self._add_contended(target, run_keys)
+                for key in run_keys:
+                    self._by_key.setdefault(key, target)
                     undeclared.pop(key, None)
         if keys and not undeclared:
             return
-        is_certain = line is not self.common or len({run.script for run in runs}) == 1
-        for joined in {self._line_of_script(run): None for run in runs}:
-            if is_certain:
-                self._learn(joined, list(undeclared))
+        is_attributable = queue is not self.common or len({run.script_hash for run in runs}) == 1
+        for target in {self._script_queue(run): None for run in runs}:
+            if is_attributable:
+                self._add_contended(target, list(undeclared))
 
-    def note_need(self) -> None:
+    def record_contention(self) -> None:
         """Record that an intent has held back other writers."""
-        self._was_needed = True
+        self._saw_contention = True
 
-    def _declared(self, run: ScriptRun) -> Iterator[bytes]:
+    def _declared_keys(self, run: ScriptRun) -> Iterator[bytes]:
         """Yield the record keys that a run declares. Any beyond `INTENT_KEYS_MAX` count as undeclared."""
-        prefix = self.record(run.database, b"")
+        prefix = self.record_key(run.database, b"")
         keys = chain.from_iterable([part.keys for part in run.parts])
         return (prefix + key for key in islice(keys, INTENT_KEYS_MAX))
 
-    def _line_for(self, run: ScriptRun) -> Line:
+    def _dedicated_queue(self, run: ScriptRun) -> RunQueue:
         """Return the run's dedicated queue. If it has none, create one, or reuse one when at the limit."""
-        line = self.of(run)
-        if line is not self.common:
-            return line
-        if len(self._lines) >= _LINES_MAX:
-            self._lines.append(self._lines.pop(0))
+        queue = self.queue_for(run)
+        if queue is not self.common:
+            return queue
+        if len(self._queues) >= _QUEUES_MAX:
+            self._queues.append(self._queues.pop(0))
         else:
-            if not self._lines:
-                self._remember(_REMEMBERED_S)
-            self._lines.append(Line())
-        return self._lines[-1]
+            if not self._queues:
+                self._schedule_reset(_LIFETIME_S)
+            self._queues.append(RunQueue())
+        return self._queues[-1]
 
-    def _line_of_script(self, run: ScriptRun) -> Line:
+    def _script_queue(self, run: ScriptRun) -> RunQueue:
         """Return the run's dedicated queue. If it has none, assign one to all runs of the same script."""
-        if self.of(run) is self.common:
-            self._by_script[run.script] = self._line_for(run)
-        return self.of(run)
+        if self.queue_for(run) is self.common:
+            self._by_script[run.script_hash] = self._dedicated_queue(run)
+        return self.queue_for(run)
 
-    def _learn(self, line: Line, keys: Sequence[bytes]) -> None:
-        line.contested = dict.fromkeys(list({**line.contested, **dict.fromkeys(keys)})[-_LINE_KEYS_MAX:])
+    def _add_contended(self, queue: RunQueue, keys: Sequence[bytes]) -> None:
+        queue.contended = dict.fromkeys(list({**queue.contended, **dict.fromkeys(keys)})[-_QUEUE_KEYS_MAX:])
 
-    def _remember(self, left_s: float) -> None:
+    def _schedule_reset(self, remaining_s: float) -> None:
         """Reset the queues after `_QUIET_S` without contention, or after `remaining_s` at the latest."""
 
-        def decide() -> None:
-            if self._was_needed and left_s > _QUIET_S:
-                self._remember(left_s - _QUIET_S)
+        def on_timer() -> None:
+            if self._saw_contention and remaining_s > _QUIET_S:
+                self._schedule_reset(remaining_s - _QUIET_S)
             else:
-                self._forget()
+                self._reset()
 
-        self._was_needed = False
-        self._forgetting = asyncio.get_running_loop().call_later(_QUIET_S, decide)
+        self._saw_contention = False
+        self._reset_timer = asyncio.get_running_loop().call_later(_QUIET_S, on_timer)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         """Send new runs to the common queue. Runs already in other queues still use write intents."""
-        if self._forgetting is not None:
-            self._forgetting.cancel()
-        self._lines, self._by_key, self._by_script = [], {}, {}
+        if self._reset_timer is not None:
+            self._reset_timer.cancel()
+        self._queues, self._by_key, self._by_script = [], {}, {}

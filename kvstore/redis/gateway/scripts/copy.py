@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.hints import Loops
+from kvstore.redis.gateway.scripts.hints import LoopPredictor
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage import elements
 from kvstore.redis.storage.counts import NODE
@@ -38,11 +38,11 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 # The first pages of a table are small, because most commands stop early.
 _PAGE_MIN, _PAGE_MAX = 64, 8192
 # Limits on the number of records and total key size per request, which a node reads in tens of milliseconds.
-_ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
+_REQUEST_RECORDS_MAX, _REQUEST_BYTES_MAX = 8192, 512 * 1024
 # After a reply smaller than this, the request size can safely be doubled.
 _SMALL_REPLY_BYTES = 384 * 1024
 # Limit per fetch on speculative records, which the script may never read.
-_SPARE_BYTES_MAX = 4 * 1024 * 1024
+_PREFETCH_BYTES_MAX = 4 * 1024 * 1024
 # One request costs about as much as this many extra records in a page.
 _RECORDS_PER_REQUEST = 256
 # Four times a node's budget. More work would not finish before the client times out.
@@ -52,13 +52,13 @@ _WORK_US_MAX = 10 * WORK_US_MAX
 # A request to the store takes about as long as this much counted work.
 _REQUEST_US = 1000
 # A script that reads random keys would guess wrong forever. Others need one retry per key in a chain of lookups.
-_RUNS_MAX = 12
+_RETRIES_MAX = 12
 # Ranges are rarely empty, so guess that one is only after waiting for this many pages.
-_PAGES_WAITED_FOR = 8
+_PAGES_BEFORE_GUESSING = 8
 _ID_BYTES = 12
-_MADE_HERE = b"\xff" * 8  # marks the IDs of tables that exist only in the copy
+_PROVISIONAL_ID_PREFIX = b"\xff" * 8  # marks the IDs of tables that exist only in the copy
 
-Ask = Callable[[int, list[Command]], list[Any]]
+ReadStore = Callable[[int, list[Command]], list[Any]]
 """Runs read-only commands on a database and returns their replies as parsed by hiredis.
 
 Raises `TooLarge`, `Denied` or `RequestRefused`.
@@ -90,7 +90,7 @@ class Page(NamedTuple):
     size: int
 
 
-Want = bytes | Page
+Target = bytes | Page
 """Something to fetch: a record key or a page."""
 
 
@@ -104,55 +104,55 @@ class _Owner(NamedTuple):
     members: int
 
 
-class Fetched:
+class RecordCache:
     """The records fetched from the store so far. A cached record never changes during a batch.
 
     `now_ms` is the store's time at the first request. For `leapt_ms`, see `Shared`.
     """
 
-    def __init__(self, ask: Ask, root: bytes) -> None:
-        self._ask = ask
+    def __init__(self, read_store: ReadStore, root: bytes) -> None:
+        self._read_store = read_store
         self._root = root
         self.members = members_of(root, b"")
         self.prefix_bytes = len(self.members) + _ID_BYTES  # length of a table's key prefix
         self.records: dict[bytes, bytes | None] = {}
         self.revisions: dict[bytes, int] = {}  # existing keys only
-        self.denied: dict[Want, Denied] = {}
+        self.denied: dict[Target, Denied] = {}
         self.requests = self.now_ms = self.leapt_ms = 0
         self.page_sizes: dict[bytes, int] = {}  # next page size, by table or database prefix
         # Alternating starts and ends of the fully cached ranges.
         self.bounds: list[bytes] = []
         # The keys in those ranges, plus those written by scripts. `sorted_keys` merges in `unsorted` on demand.
-        self._order: list[bytes] = []
+        self._sorted_keys: list[bytes] = []
         self.unsorted: list[bytes] = []
         self._owners: dict[bytes, _Owner] = {}  # by table prefix
 
     def clear(self) -> None:
-        for known in (self.records, self.revisions, self.bounds, self._order, self.unsorted, self._owners):
-            known.clear()
+        for collection in (self.records, self.revisions, self.bounds, self._sorted_keys, self.unsorted, self._owners):
+            collection.clear()
 
-    def meet(self, key: bytes) -> None:
+    def on_read(self, key: bytes) -> None:
         """Hook called when a command reads a key's record."""
 
-    def knows(self, key: bytes) -> bool:
+    def is_cached(self, key: bytes) -> bool:
         return key in self.records or bisect_right(self.bounds, key) % 2 == 1
 
-    def order(self) -> list[bytes]:
-        order, unsorted = self._order, self.unsorted
-        if len(unsorted) > _PAGE_MIN + len(order) // 16:
-            order[:] = sorted({*order, *unsorted})
+    def sorted_keys(self) -> list[bytes]:
+        keys, unsorted = self._sorted_keys, self.unsorted
+        if len(unsorted) > _PAGE_MIN + len(keys) // 16:
+            keys[:] = sorted({*keys, *unsorted})
         else:
             for key in unsorted:
-                at = bisect_left(order, key)
-                if at == len(order) or order[at] != key:
-                    order.insert(at, key)
+                index = bisect_left(keys, key)
+                if index == len(keys) or keys[index] != key:
+                    keys.insert(index, key)
         unsorted.clear()
-        return order
+        return keys
 
     def watched(self, key: bytes) -> WatchedKey:
         """Return the database, name and revision for a record key."""
-        number, _, name = key[len(self._root) :].partition(b"/")
-        return WatchedKey(int(number), name, self.revisions.get(key, 0))
+        database, _, name = key[len(self._root) :].partition(b"/")
+        return WatchedKey(int(database), name, self.revisions.get(key, 0))
 
     def owner(self, member: bytes) -> _Owner:
         """Return the owner of a member record."""
@@ -164,7 +164,7 @@ class Fetched:
         Call this once per database, before any command runs. Raises `Denied`.
         """
         keys = [self._root + b"%d/%b" % (database, name) for name in names]
-        if len(names) <= _ASKED_MAX and sum(map(len, names)) <= _ASKED_BYTES_MAX // 2:
+        if len(names) <= _REQUEST_RECORDS_MAX and sum(map(len, names)) <= _REQUEST_BYTES_MAX // 2:
             try:
                 _, *rest = self._read_keys(database, keys, [[b"_ENDS", b"%d" % ends, *names]] if names else [])
             except TooLarge:
@@ -176,74 +176,76 @@ class Fetched:
         for denial in self.denied.values():
             raise denial
 
-    def fetch(self, wants: Iterable[Want], spare: Sequence[Want] = ()) -> None:
+    def fetch(self, targets: Iterable[Target], prefetch: Sequence[Target] = ()) -> None:
         """Fetch `targets` in few requests, followed by as much of `prefetch` as the size limit allows.
 
         Stops at the first target that the store rejects, and records it in `denied`.
         """
-        by_database: dict[int, list[Want]] = {}
-        for want in (*wants, *spare):
-            key = want if isinstance(want, bytes) else want.start
-            place = self.owner(key).key if key.startswith(self.members) else self.watched(key)
-            by_database.setdefault(place.database, []).append(want)
-        for database, left in by_database.items():
-            most, room_bytes = _ASKED_MAX, _SPARE_BYTES_MAX
-            while left and (room_bytes > 0 or left[0] not in spare):
-                part = _first_of(left, most)
+        by_database: dict[int, list[Target]] = {}
+        for target in (*targets, *prefetch):
+            key = target if isinstance(target, bytes) else target.start
+            watched = self.owner(key).key if key.startswith(self.members) else self.watched(key)
+            by_database.setdefault(watched.database, []).append(target)
+        for database, remaining in by_database.items():
+            limit, budget_bytes = _REQUEST_RECORDS_MAX, _PREFETCH_BYTES_MAX
+            while remaining and (budget_bytes > 0 or remaining[0] not in prefetch):
+                chunk = _next_chunk(remaining, limit)
                 try:
-                    size_bytes = self._fetch_part(database, part)
+                    size_bytes = self._fetch_chunk(database, chunk)
                 except TooLarge:
-                    most = max(1, len(part) // 4)
-                    if len(part) == 1:
+                    limit = max(1, len(chunk) // 4)
+                    if len(chunk) == 1:
                         # One record always fits, so the key is too long.
-                        if isinstance(part[0], bytes) or part[0].size == 1:
-                            self.denied[part[0]] = Denied(key_too_long().text)
+                        if isinstance(chunk[0], bytes) or chunk[0].size == 1:
+                            self.denied[chunk[0]] = Denied(key_too_long().text)
                             return
-                        left[0] = part[0]._replace(size=max(1, part[0].size // 4))
+                        remaining[0] = chunk[0]._replace(size=max(1, chunk[0].size // 4))
                 except Denied as denial:
-                    most = len(part) // 2
-                    if not most:
-                        self.denied[part[0]] = denial
+                    limit = len(chunk) // 2
+                    if not limit:
+                        self.denied[chunk[0]] = denial
                         return
                 else:
-                    del left[: len(part)]
-                    room_bytes -= size_bytes
-                    most *= 2 if size_bytes < _SMALL_REPLY_BYTES else 1
+                    del remaining[: len(chunk)]
+                    budget_bytes -= size_bytes
+                    limit *= 2 if size_bytes < _SMALL_REPLY_BYTES else 1
 
-    def _fetch_part(self, database: int, wants: list[Want]) -> int:
+    def _fetch_chunk(self, database: int, targets: list[Target]) -> int:
         """Fetch `targets` in one request and return their approximate size in bytes."""
         keys, pages = list[bytes](), list[Page]()
         members: dict[WatchedKey, list[bytes]] = {}
-        for want in wants:
-            if isinstance(want, Page):
-                pages.append(want)
-            elif want.startswith(self.members):
-                members.setdefault(self.owner(want).key, []).append(want)
+        for target in targets:
+            if isinstance(target, Page):
+                pages.append(target)
+            elif target.startswith(self.members):
+                members.setdefault(self.owner(target).key, []).append(target)
             else:
-                keys.append(want)
-        commands, place_at = list[Command](), self.prefix_bytes
-        for owner, asked in members.items():
-            commands.append([b"_MEMBERS_AT", owner.key, b"%d" % owner.revision, *[key[place_at:] for key in asked]])
-        found, *replies = self._read_keys(database, keys, [*commands, *map(self._command_for, pages)])
+                keys.append(target)
+        commands, prefix_bytes = list[Command](), self.prefix_bytes
+        for owner, member_keys in members.items():
+            commands.append(
+                [b"_MEMBERS_AT", owner.key, b"%d" % owner.revision, *[key[prefix_bytes:] for key in member_keys]]
+            )
+        records, *replies = self._read_keys(database, keys, [*commands, *map(self._command_for, pages)])
         if None in replies:
             raise Changed
-        for asked, values in zip(members.values(), replies, strict=False):
-            self.records.update(zip(asked, values, strict=True))
+        for member_keys, values in zip(members.values(), replies, strict=False):
+            self.records.update(zip(member_keys, values, strict=True))
         for page, reply in zip(pages, replies[len(members) :], strict=True):
             self._add_page(page, reply)
-        return sum([_size_of(reply) for reply in (found, *replies) if isinstance(reply, list)])
+        return sum([_estimate_size(reply) for reply in (records, *replies) if isinstance(reply, list)])
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
         """Fetch `keys` and run `commands` in the same request. Return all replies."""
-        name_at = len(self._root + b"%d/" % database)
-        replies = self._request(database, [[b"_RECORDS", *[key[name_at:] for key in keys]], *commands])
+        name_offset = len(self._root + b"%d/" % database)
+        replies = self._request(database, [[b"_RECORDS", *[key[name_offset:] for key in keys]], *commands])
         self._add_keys(keys, replies[0][1::2], replies[0][2::2])
         return replies
 
     def _request(self, database: int, commands: list[Command]) -> list[Any]:
         """Send one request, whose first command must be `_RECORDS`."""
         self.requests += 1
-        replies = self._ask(database, commands)
+        replies = self._read_store(database, commands)
         self.now_ms = self.now_ms or replies[0][0]
         return replies
 
@@ -255,21 +257,21 @@ class Fetched:
         low, high = start[len(prefix) :], end[len(prefix) :] if end.startswith(prefix) else b""
         return [b"_MEMBERS", owner.key, b"%d" % owner.revision, low, high, b"%d" % reverse, b"%d" % size]
 
-    def _add_page(self, page: Page, found: list[Any]) -> None:
+    def _add_page(self, page: Page, reply: list[Any]) -> None:
         start, end, reverse, size = page
         if start.startswith(self.members):
             prefix = start[: self.prefix_bytes]
-            keys = [prefix + place for place in found[::2]]
-            self.records.update(zip(keys, found[1::2], strict=True))
+            keys = [prefix + suffix for suffix in reply[::2]]
+            self.records.update(zip(keys, reply[1::2], strict=True))
         else:
             prefix = self._root + b"%d/" % self.watched(start).database
-            keys = [prefix + name for name in found[::3]]
-            self._add_keys(keys, found[1::3], found[2::3])
+            keys = [prefix + name for name in reply[::3]]
+            self._add_keys(keys, reply[1::3], reply[2::3])
         if len(keys) == size:
             start, end = (keys[-1], end) if reverse else (start, keys[-1] + b"\0")
         if keys:
-            fitting = 2 * _SMALL_REPLY_BYTES * len(keys) // _size_of(found)
-            self.page_sizes[prefix] = max(1, min(8 * size, _PAGE_MAX, fitting))
+            capacity = 2 * _SMALL_REPLY_BYTES * len(keys) // _estimate_size(reply)
+            self.page_sizes[prefix] = max(1, min(8 * size, _PAGE_MAX, capacity))
         self._add_range(start, end, keys)
 
     def _add_ends(self, ranges: Iterable[list[bytes]]) -> None:
@@ -279,19 +281,19 @@ class Fetched:
 
     def _add_keys(self, keys: list[bytes], records: list[bytes | None], revisions: list[int]) -> None:
         for key, record, revision in zip(keys, records, revisions, strict=True):
-            if not self.knows(key):
+            if not self.is_cached(key):
                 self.records[key] = record
                 if record is not None:
                     self.revisions[key] = revision
-                    self._note_key(key, record)
+                    self._on_key_fetched(key, record)
 
-    def _note_key(self, key: bytes, record: bytes) -> None:
+    def _on_key_fetched(self, key: bytes, record: bytes) -> None:
         self._add_owner(key, decode_record(record))
 
-    def _refuse_second_owner(self, first: WatchedKey) -> None:
+    def _reject_second_owner(self, first: WatchedKey) -> None:
         """Raise the appropriate error when a second key refers to the table owned by `first`."""
-        (found,) = self._request(first.database, [[b"_RECORDS", first.key]])
-        if found[2] == first.revision:  # both keys really share the table, so a retry would fail too
+        (reply,) = self._request(first.database, [[b"_RECORDS", first.key]])
+        if reply[2] == first.revision:  # both keys really share the table, so a retry would fail too
             raise RequestRefused(DAMAGED)
         # The key was renamed. Members fetched under the old name may be stale, and that name is not watched.
         raise Changed
@@ -300,7 +302,7 @@ class Fetched:
         if isinstance(stored.body, Large):
             prefix = self.members + stored.body.id
             if prefix in self._owners:
-                self._refuse_second_owner(self._owners[prefix].key)
+                self._reject_second_owner(self._owners[prefix].key)
             info = stored.info if stored.kind == Kind.LIST else b""
             last_id = last_id_in(stored.info) if stored.kind == Kind.STREAM else b""
             has_counts = stored.body.counts is not None
@@ -309,78 +311,78 @@ class Fetched:
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Mark `[start, end)` as fully cached, with `keys` as its contents."""
         if start < end:
-            order, bounds = self.order(), self.bounds
+            order, bounds = self.sorted_keys(), self.bounds
             low, high = bisect_left(order, start), bisect_left(order, end)
             order[low:high] = sorted({*order[low:high], *keys} if low < high else keys)
             low, high = bisect_left(bounds, start), bisect_right(bounds, end)
             bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
 
 
-def _is_something(want: Want) -> bool:
-    return isinstance(want, bytes) or want.start < want.end
+def _is_nonempty(target: Target) -> bool:
+    return isinstance(target, bytes) or target.start < target.end
 
 
-def _size_of(reply: list[Any]) -> int:
+def _estimate_size(reply: list[Any]) -> int:
     """Estimate the size of a reply in bytes."""
     return 8 * len(reply) + sum([len(part) for part in reply if type(part) is bytes])
 
 
-def _first_of(wants: list[Want], most: int) -> list[Want]:
+def _next_chunk(targets: list[Target], limit: int) -> list[Target]:
     """Return the leading targets that fit in one request: at least one and at most `limit`."""
     records = size_bytes = 0
-    for at, want in enumerate(wants[:most]):
-        records += 1 if isinstance(want, bytes) else want.size // 4 + 1  # most pages are not full
-        size_bytes += len(want) if isinstance(want, bytes) else 2 * len(want.end) + len(want.start)
-        if at and (records > _ASKED_MAX or size_bytes > _ASKED_BYTES_MAX):
-            return wants[:at]
-    return wants[:most]
+    for index, target in enumerate(targets[:limit]):
+        records += 1 if isinstance(target, bytes) else target.size // 4 + 1  # most pages are not full
+        size_bytes += len(target) if isinstance(target, bytes) else 2 * len(target.end) + len(target.start)
+        if index and (records > _REQUEST_RECORDS_MAX or size_bytes > _REQUEST_BYTES_MAX):
+            return targets[:index]
+    return targets[:limit]
 
 
 class Copy:
     """A writable view over a `RecordCache`. `changes` maps record keys to new values, or to None if deleted."""
 
-    def __init__(self, fetched: Fetched, root: bytes) -> None:
-        self._fetched = fetched
+    def __init__(self, cache: RecordCache, root: bytes) -> None:
+        self._cache = cache
         self._root = root
-        self._own = root + b"*"  # prefix of every record that is not a Redis key
-        self._made_here = fetched.members + _MADE_HERE
+        self._internal_prefix = root + b"*"  # prefix of every record that is not a Redis key
+        self._provisional_prefix = cache.members + _PROVISIONAL_ID_PREFIX
         self._expected: dict[bytes, None] = {}
-        self._waits: Counter[bytes] = Counter()  # by table prefix
+        self._fetch_counts: Counter[bytes] = Counter()  # by table prefix
         self._misses = self._pages = self._wasted_us = 0
-        self.runs = 0
+        self.retries = 0
         """The number of restarts caused by wrong guesses."""
-        self.begin(may_guess=False)
+        self.reset(may_guess=False)
 
-    def begin(self, *, may_guess: bool) -> None:
+    def reset(self, *, may_guess: bool) -> None:
         """Discard the reads and changes of the last attempt, but keep the cached records."""
-        self._may_guess = may_guess and self.runs < _RUNS_MAX
+        self._may_guess = may_guess and self.retries < _RETRIES_MAX
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
         self.changes: dict[bytes, bytes | None] = {}
         self._read: dict[bytes, None] = {}
-        self._guessed: dict[Want, None] = {}
+        self._guessed: dict[Target, None] = {}
         self._ids = 0
-        self.loops = Loops()
+        self.loops = LoopPredictor()
         self._steps = self._spent_bytes = self._check_at_us = 0
 
     @property
     def watched(self) -> tuple[WatchedKey, ...]:
         """The keys that were read, with their revisions."""
-        return tuple(map(self._fetched.watched, self._read))
+        return tuple(map(self._cache.watched, self._read))
 
     @property
     def has_new_table(self) -> bool:
         """Whether a table was given a provisional ID, which will differ from the one that the store assigns."""
         return bool(self._ids)
 
-    def relied_on(self) -> list[bytes]:
+    def read_set(self) -> list[bytes]:
         """Return the record keys that were read or guessed to be absent.
 
         If a range was guessed to be empty, `check_guesses` is called first and may raise.
         """
-        if any(type(one) is Page for one in self._guessed):
+        if any(type(guess) is Page for guess in self._guessed):
             self.check_guesses()
-        return [*self._read, *[one for one in self._guessed if type(one) is bytes]]
+        return [*self._read, *[guess for guess in self._guessed if type(guess) is bytes]]
 
     def expect(self, database: int, names: Iterable[bytes]) -> None:
         """Register keys that probably exist and will be read. A miss on any of them fetches them all."""
@@ -390,51 +392,51 @@ class Copy:
     def check_guesses(self) -> None:
         """Verify all outstanding guesses. Raises `WrongGuess`, `Changed` or `RequestRefused`."""
         if self._guessed:
-            self._wait_for(())
+            self._fetch_and_verify(())
 
     def check_old_guesses(self) -> None:
         """Verify the guesses if none has been added for a while, since a wrong one can cause an infinite loop."""
         if self._guessed and self.work.done_us > self._check_at_us:
-            self._wait_for(())
+            self._fetch_and_verify(())
 
     # --- View ---------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.changes:
             return self.changes[key]
-        fetched = self._fetched
-        if key not in fetched.records and not fetched.knows(key):
-            self._miss(key)
-        if not key.startswith(self._own):
+        cache = self._cache
+        if key not in cache.records and not cache.is_cached(key):
+            self._handle_miss(key)
+        if not key.startswith(self._internal_prefix):
             self._read[key] = None
-            fetched.meet(key)
-        return fetched.records.get(key)
+            cache.on_read(key)
+        return cache.records.get(key)
 
     def revision(self, key: bytes) -> int:
-        return self._fetched.revisions.get(key, 0)
+        return self._cache.revisions.get(key, 0)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        fetched, changes, is_first = self._fetched, self.changes, True
-        if start.startswith(self._own) and not start.startswith(fetched.members):
+        cache, changes, is_first = self._cache, self.changes, True
+        if start.startswith(self._internal_prefix) and not start.startswith(cache.members):
             raise RequestRefused("ERR this command is not allowed in a script")
         while start < end:
             low, high = start, end
-            if not start.startswith(self._made_here):
-                at = bisect_left(fetched.bounds, end) if reverse else bisect_right(fetched.bounds, start)
-                if at % 2:
-                    low, high = max(start, fetched.bounds[at - 1]), min(end, fetched.bounds[at])
-                elif self._miss_page(start, end, reverse, may_guess=is_first):
+            if not start.startswith(self._provisional_prefix):
+                index = bisect_left(cache.bounds, end) if reverse else bisect_right(cache.bounds, start)
+                if index % 2:
+                    low, high = max(start, cache.bounds[index - 1]), min(end, cache.bounds[index])
+                elif self._handle_page_miss(start, end, reverse, may_guess=is_first):
                     is_first = False
                     continue
                 else:
                     return
-            order = fetched.order()
-            first, stop = bisect_left(order, low), bisect_left(order, high)
+            keys = cache.sorted_keys()
+            first, stop = bisect_left(keys, low), bisect_left(keys, high)
             if stop - first > _PAGE_MIN:  # most commands stop early, and the keys may change between yields
                 first, stop = (stop - _PAGE_MIN, stop) if reverse else (first, first + _PAGE_MIN)
-                low, high = (order[first], high) if reverse else (low, order[stop])
-            for key in reversed(order[first:stop]) if reverse else order[first:stop]:
-                value = changes[key] if key in changes else fetched.records.get(key)
+                low, high = (keys[first], high) if reverse else (low, keys[stop])
+            for key in reversed(keys[first:stop]) if reverse else keys[first:stop]:
+                value = changes[key] if key in changes else cache.records.get(key)
                 if value is not None:
                     yield key, value
             start, end = (start, low) if reverse else (high, end)
@@ -442,7 +444,7 @@ class Copy:
 
     def put(self, key: bytes, value: bytes) -> None:
         self.changes[key] = value
-        self._fetched.unsorted.append(key)
+        self._cache.unsorted.append(key)
 
     def delete(self, key: bytes) -> None:
         self.changes[key] = None
@@ -450,7 +452,7 @@ class Copy:
     def new_id(self) -> bytes:
         # This ID only has to be unique within the copy. The store assigns the real one.
         self._ids += 1
-        return _MADE_HERE + self._ids.to_bytes(4, "big")
+        return _PROVISIONAL_ID_PREFIX + self._ids.to_bytes(4, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         self._steps += steps
@@ -460,91 +462,96 @@ class Copy:
 
     # --- cache misses -------------------------------------------------------------------------------------------------
 
-    def _miss(self, key: bytes) -> None:
+    def _handle_miss(self, key: bytes) -> None:
         """Fetch a record, or guess that it is absent."""
-        fetched = self._fetched
-        if key.startswith(self._own):
-            if not key.startswith(fetched.members) or key.startswith(self._made_here):
+        cache = self._cache
+        if key.startswith(self._internal_prefix):
+            if not key.startswith(cache.members) or key.startswith(self._provisional_prefix):
                 return  # a new table, or a record that is irrelevant here, such as the settings
-            owner = fetched.owner(key)
-            if owner.has_counts and key.startswith(NODE, fetched.prefix_bytes):  # index nodes always exist
-                self._need(key)
+            owner = cache.owner(key)
+            if owner.has_counts and key.startswith(NODE, cache.prefix_bytes):  # index nodes always exist
+                self._require(key)
             elif info := owner.info:
                 first, end = elements.bounds(info)
-                row = key[: -len(first)]
-                if not row + first <= key < row + end:  # outside the list's bounds
+                prefix = key[: -len(first)]
+                if not prefix + first <= key < prefix + end:  # outside the list's bounds
                     return
                 size = self._page_size(key)  # neighbouring elements are likely to be read next
-                self._wait_for([Page(key, row + end, False, size), Page(row + first, key, True, size)])
-            elif owner.last_id and is_entry_after(name_in(key[fetched.prefix_bytes :]), owner.last_id):
+                self._fetch_and_verify([Page(key, prefix + end, False, size), Page(prefix + first, key, True, size)])
+            elif owner.last_id and is_entry_after(name_in(key[cache.prefix_bytes :]), owner.last_id):
                 return
         elif key in self._expected:
             expected, self._expected = self._expected, {}
-            self._wait_for((), [one for one in expected if not fetched.knows(one)])
-        is_open = not (fetched.knows(key) or key in self._guessed or fetched.denied)
-        if is_open and (ahead := self.loops.ahead(key, len(self._prefix_of(key)), fetched.knows)):
-            self._wait_for((), ahead)
-        while not fetched.knows(key) and not self._guess(key):
-            self._need(key)
+            self._fetch_and_verify((), [candidate for candidate in expected if not cache.is_cached(candidate)])
+        may_prefetch = not (cache.is_cached(key) or key in self._guessed or cache.denied)
+        if may_prefetch and (predicted := self.loops.predict(key, len(self._prefix_of(key)), cache.is_cached)):
+            self._fetch_and_verify((), predicted)
+        while not cache.is_cached(key) and not self._guess(key):
+            self._require(key)
 
-    def _miss_page(self, start: bytes, end: bytes, reverse: bool, *, may_guess: bool) -> bool:
+    def _handle_page_miss(self, start: bytes, end: bytes, reverse: bool, *, may_guess: bool) -> bool:
         """Fetch a page of a range. Return False if the range is guessed to be empty instead."""
-        is_table = start.startswith(self._own)
-        may_guess = may_guess and is_table and self._pages >= _PAGES_WAITED_FOR
+        is_table = start.startswith(self._internal_prefix)
+        may_guess = may_guess and is_table and self._pages >= _PAGES_BEFORE_GUESSING
         if may_guess and self._guess(Page(start, end, reverse, _PAGE_MIN)):
             return False
         self._pages += 1
-        self._need(Page(start, end, reverse, self._page_size(start)))
+        self._require(Page(start, end, reverse, self._page_size(start)))
         return True
 
     def _prefix_of(self, key: bytes) -> bytes:
         """Return the prefix of the table or database that contains a record."""
-        return key[: self._fetched.prefix_bytes if key.startswith(self._own) else key.index(b"/", len(self._root)) + 1]
+        return key[
+            : self._cache.prefix_bytes
+            if key.startswith(self._internal_prefix)
+            else key.index(b"/", len(self._root)) + 1
+        ]
 
     def _page_size(self, key: bytes) -> int:
-        return self._fetched.page_sizes.get(self._prefix_of(key), _PAGE_MIN)
+        return self._cache.page_sizes.get(self._prefix_of(key), _PAGE_MIN)
 
-    def _guess(self, want: Want) -> bool:
+    def _guess(self, target: Target) -> bool:
         """Guess that `target` is absent or empty. Return False if it should be fetched instead."""
-        if want in self._guessed:
+        if target in self._guessed:
             return True
         self._misses += 1
         done_us = self.work.done_us
         # Discarded attempts must not cost much more than one request per miss would. A script that has already done a
         # lot of work may also lack the time to run twice.
-        is_too_dear = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
+        is_too_costly = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
         # A loop that searches for the first existing key would otherwise guess forever.
-        is_enough = len(self._guessed) >= 256 + 4 * len(self._fetched.records)
-        if not self._may_guess or is_too_dear or is_enough or want in self._fetched.denied:
+        is_at_limit = len(self._guessed) >= 256 + 4 * len(self._cache.records)
+        if not self._may_guess or is_too_costly or is_at_limit or target in self._cache.denied:
             return False
-        self._guessed[want] = None
+        self._guessed[target] = None
         self._check_at_us = done_us + done_us // 4 + 4 * _REQUEST_US
         return True
 
-    def _need(self, want: Want) -> None:
+    def _require(self, target: Target) -> None:
         """Fetch a target that a command is waiting for. Raises `Denied` if the store rejects it."""
-        denied = self._fetched.denied
-        key, spare = want if isinstance(want, bytes) else want.start, []
-        if key.startswith(self._own):
+        denied = self._cache.denied
+        key, prefetch = target if isinstance(target, bytes) else target.start, []
+        if key.startswith(self._internal_prefix):
             # Once requests for a table have cost as much as reading all of it, prefetch the rest page by page.
             prefix = self._prefix_of(key)
-            self._waits[prefix] += 1
-            if self._waits[prefix] > 2 + self._fetched.owner(key).members // _RECORDS_PER_REQUEST:
-                bounds = self._fetched.bounds
-                at = bisect_right(bounds, prefix)
-                start = bounds[at] if at % 2 else prefix
-                spare = [Page(start, prefix_end(prefix), False, self._page_size(key))]
-        self._wait_for(() if want in denied else [want], spare)
-        if want in denied:
-            raise denied[want]
+            self._fetch_counts[prefix] += 1
+            if self._fetch_counts[prefix] > 2 + self._cache.owner(key).members // _RECORDS_PER_REQUEST:
+                bounds = self._cache.bounds
+                index = bisect_right(bounds, prefix)
+                start = bounds[index] if index % 2 else prefix
+                prefetch = [Page(start, prefix_end(prefix), False, self._page_size(key))]
+        self._fetch_and_verify(() if target in denied else [target], prefetch)
+        if target in denied:
+            raise denied[target]
 
-    def _wait_for(self, wants: Sequence[Want], spare: Sequence[Want] = ()) -> None:
+    def _fetch_and_verify(self, targets: Sequence[Target], prefetch: Sequence[Target] = ()) -> None:
         """Fetch `targets` together with all guessed records. Raises `WrongGuess` unless every guess is confirmed."""
-        fetched, guessed, self._guessed = self._fetched, self._guessed, {}
-        fetched.fetch([*guessed, *filter(_is_something, wants)], list(filter(_is_something, spare)))
+        cache, guessed, self._guessed = self._cache, self._guessed, {}
+        cache.fetch([*guessed, *filter(_is_nonempty, targets)], list(filter(_is_nonempty, prefetch)))
         if not all(
-            isinstance(one, bytes) and fetched.knows(one) and fetched.records.get(one) is None for one in guessed
+            isinstance(guess, bytes) and cache.is_cached(guess) and cache.records.get(guess) is None
+            for guess in guessed
         ):
-            self.runs += 1
+            self.retries += 1
             self._wasted_us += self.work.done_us
             raise WrongGuess

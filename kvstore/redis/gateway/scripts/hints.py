@@ -30,25 +30,25 @@ _NAME_BYTES_MAX = 512
 # Shorter replies are usually the fields of one hash, which scripts rarely loop over.
 LOOP_MIN = 16
 # Limits on the replies tracked for nested loops, and on distinct key templates.
-_ROWS_MAX, _FORMS_MAX = 4, 32
+_REPLIES_MAX, _TEMPLATES_MAX = 4, 32
 # Only this many trailing bytes of a record key are searched for a name.
 _SEARCHED_BYTES = 256
 # The prefetch size for a loop starts at the minimum and grows eightfold with each request.
-_AHEAD_MIN, _AHEAD_MAX = 64, 32_768
+_PREFETCH_MIN, _PREFETCH_MAX = 64, 32_768
 _BINARY = re.compile(rb"[\0-\x1f\xc0\xc1]")  # bytes that do not occur in printable UTF-8
 _WORD = re.compile(rb"[^\W_]+")
 
 
-class _Row:
+class _TrackedReply:
     """A lazily built index of the strings in a reply."""
 
     def __init__(self, reply: Collection[Any]) -> None:
         self.reply = reply
-        self.searches_left = _FORMS_MAX
+        self.searches_left = _TEMPLATES_MAX
 
     @cached_property
-    def places(self) -> dict[bytes, int]:
-        return {word: place for place, word in enumerate(self.words)}
+    def positions(self) -> dict[bytes, int]:
+        return {word: position for position, word in enumerate(self.words)}
 
     @cached_property
     def words(self) -> list[bytes]:
@@ -57,61 +57,61 @@ class _Row:
         return [part for part in parts if type(part) is bytes and 0 < len(part) <= _NAME_BYTES_MAX]
 
 
-class Loops:
+class LoopPredictor:
     """Predicts the records that a loop over a reply will read, within one attempt at a batch."""
 
     def __init__(self) -> None:
-        self._rows: list[_Row] = []  # newest first
-        self._forms: dict[tuple[bytes, bytes], int] = {}  # (prefix, suffix) -> next prefetch size
+        self._replies: list[_TrackedReply] = []  # newest first
+        self._templates: dict[tuple[bytes, bytes], int] = {}  # (prefix, suffix) -> next prefetch size
 
-    def note(self, reply: Collection[Any]) -> None:
+    def track(self, reply: Collection[Any]) -> None:
         """Track a reply or script argument list of at least `LOOP_MIN` items."""
-        if len(self._rows) == _ROWS_MAX:  # evict the shortest, since the outer loop usually has the longest
-            self._rows.remove(min(reversed(self._rows), key=lambda row: len(row.reply)))
-        self._rows.insert(0, _Row(reply))
+        if len(self._replies) == _REPLIES_MAX:  # evict the shortest, since the outer loop usually has the longest
+            self._replies.remove(min(reversed(self._replies), key=lambda tracked: len(tracked.reply)))
+        self._replies.insert(0, _TrackedReply(reply))
 
-    def ahead(self, key: bytes, start: int, is_known: Callable[[bytes], bool]) -> list[bytes]:
+    def predict(self, key: bytes, start: int, is_cached: Callable[[bytes], bool]) -> list[bytes]:
         """Return `key` and the record keys likely to follow it, or an empty list. `start` is the offset of its name."""
-        for row in self._rows:
-            form = self._form_of(key, start, row)
-            if form is not None:
-                before, after = form
-                size = self._forms[form]
-                self._forms[form] = min(8 * size, _AHEAD_MAX)
-                at = row.places[key[len(before) : len(key) - len(after)]]
-                keys = (before + word + after for word in chain(row.words[at:], row.words[:at]))
-                return list(dict.fromkeys(islice(filterfalse(is_known, keys), size)))
+        for tracked in self._replies:
+            template = self._find_template(key, start, tracked)
+            if template is not None:
+                prefix, suffix = template
+                size = self._templates[template]
+                self._templates[template] = min(8 * size, _PREFETCH_MAX)
+                index = tracked.positions[key[len(prefix) : len(key) - len(suffix)]]
+                keys = (prefix + word + suffix for word in chain(tracked.words[index:], tracked.words[:index]))
+                return list(dict.fromkeys(islice(filterfalse(is_cached, keys), size)))
         return []
 
-    def _form_of(self, key: bytes, start: int, row: _Row) -> tuple[bytes, bytes] | None:
+    def _find_template(self, key: bytes, start: int, tracked: _TrackedReply) -> tuple[bytes, bytes] | None:
         """Return the prefix and suffix that surround one of the tracked strings in `key`, or None if it contains none."""
-        for before, after in self._forms:
+        for prefix, suffix in self._templates:
             if (
-                key.startswith(before)
-                and key.endswith(after)
-                and key[len(before) : len(key) - len(after)] in row.places
+                key.startswith(prefix)
+                and key.endswith(suffix)
+                and key[len(prefix) : len(key) - len(suffix)] in tracked.positions
             ):
-                return before, after
-        if not row.searches_left or len(self._forms) == _FORMS_MAX:
+                return prefix, suffix
+        if not tracked.searches_left or len(self._templates) == _TEMPLATES_MAX:
             return None
-        name_at = start
-        row.searches_left -= 1
+        name_offset = start
+        tracked.searches_left -= 1
         start = max(start, len(key) - _SEARCHED_BYTES)
         ends = {len(key), *[word.end() for word in islice(_WORD.finditer(key, start), 16)]}
-        spans = [(first, end) for end in ends for first in range(start, end) if key[first:end] in row.places]
+        spans = [(first, end) for end in ends for first in range(start, end) if key[first:end] in tracked.positions]
         if not spans:
             return None
         first, end = max(spans, key=lambda span: (span[1] - span[0], span))
-        if _BINARY.search(key[name_at:first] + key[end:]):  # binary data, such as a score, differs for each name
+        if _BINARY.search(key[name_offset:first] + key[end:]):  # binary data, such as a score, differs for each name
             return None
-        self._forms[key[:first], key[end:]] = _AHEAD_MIN
+        self._templates[key[:first], key[end:]] = _PREFETCH_MIN
         return key[:first], key[end:]
 
 
-class Calls(NamedTuple):
+class ScriptCalls(NamedTuple):
     """The calls to one script within a batch. `keys` contains the declared keys of each call."""
 
-    script: int
+    script_hash: int
     database: int
     keys: list[Sequence[bytes]]
 
@@ -123,11 +123,11 @@ class _Hint(NamedTuple):
     set, and the word is its first member, or its last with `reverse`.
     """
 
-    place: int
+    position: int
     queue: bytes
     reverse: bool
-    before: bytes
-    after: bytes
+    prefix: bytes
+    suffix: bytes
 
 
 class Hints:
@@ -141,32 +141,34 @@ class Hints:
         if self._runs % _RUNS_MAX == 0:
             self._hints.clear()
 
-    def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
+    def predict(self, calls: ScriptCalls, db: Database) -> Iterator[bytes]:
         """Yield the keys that the calls will probably read. `db` is the state before the calls."""
-        for place, queue, reverse, before, after in self._hints.get(calls.script, ()):
-            words = [keys[place] for keys in calls.keys if place < len(keys)]
+        for position, queue, reverse, prefix, suffix in self._hints.get(calls.script_hash, ()):
+            words = [keys[position] for keys in calls.keys if position < len(keys)]
             if queue:
-                words = _members(db, queue, reverse, words.count(queue))
-            yield from [before + word + after for word in words if len(word) <= _NAME_BYTES_MAX]
+                words = _end_members(db, queue, reverse, words.count(queue))
+            yield from [prefix + word + suffix for word in words if len(word) <= _NAME_BYTES_MAX]
 
-    def learn(self, calls: Calls, db: Database, read: Sequence[WatchedKey]) -> None:
+    def learn(self, calls: ScriptCalls, db: Database, read: Sequence[WatchedKey]) -> None:
         """Derive hints for keys that were read but not declared. `db` is the state before the calls."""
         declared = {name for keys in calls.keys for name in keys}
-        found = (one.key for one in read if one.revision and one.database == calls.database)
-        others = list(islice((n for n in found if n not in declared and len(n) <= _NAME_BYTES_MAX), _COMPARED_MAX))
-        hints = self._hints.setdefault(calls.script, {})
-        for place, key in enumerate(calls.keys[0][:_COMPARED_MAX] if others else ()):
+        existing = (watched.key for watched in read if watched.revision and watched.database == calls.database)
+        undeclared = list(
+            islice((name for name in existing if name not in declared and len(name) <= _NAME_BYTES_MAX), _COMPARED_MAX)
+        )
+        hints = self._hints.setdefault(calls.script_hash, {})
+        for position, key in enumerate(calls.keys[0][:_COMPARED_MAX] if undeclared else ()):
             words = [(b"", False, key)]
-            words += [(key, reverse, word) for reverse in (False, True) for word in _members(db, key, reverse, 1)]
+            words += [(key, reverse, word) for reverse in (False, True) for word in _end_members(db, key, reverse, 1)]
             for queue, reverse, word in words:
-                for name in others if word else ():
-                    before, is_in, after = name.rpartition(word)
-                    if is_in and not (before[-1:].isalnum() or after[:1].isalnum()):
-                        hints[_Hint(place, queue, reverse, before, after)] = None
+                for name in undeclared if word else ():
+                    prefix, match, suffix = name.rpartition(word)
+                    if match and not (prefix[-1:].isalnum() or suffix[:1].isalnum()):
+                        hints[_Hint(position, queue, reverse, prefix, suffix)] = None
         while len(hints) > _HINTS_MAX:
             del hints[next(iter(hints))]
 
 
-def _members(db: Database, name: bytes, reverse: bool, count: int) -> list[bytes]:
+def _end_members(db: Database, name: bytes, reverse: bool, count: int) -> list[bytes]:
     key = db.find(name) if count else None
     return [] if key is None else list(islice(outermost(key, reverse), count))

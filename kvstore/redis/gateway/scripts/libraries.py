@@ -16,7 +16,7 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Put, unchanged
 from kvstore.redis.gateway.cluster.store import REMAINING_MIN_S, GatewayBusy, Store
-from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.system.timing.backoff import backoff_s
 
@@ -42,30 +42,30 @@ class Libraries:
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client
         self._key = root + b"*functions"
-        self._known: tuple[int, list[Library]] = 0, []
+        self._cache: tuple[int, list[Library]] = 0, []
 
     async def read(self, until: float) -> tuple[int, list[Library]]:
         """Return the record's revision and its libraries. Raises `CommandError` if the record is damaged."""
-        known = self._known
+        cached = self._cache
         try:
-            found = await self._client.range(self._key, self._key + b"\0", keys_only=True, timeout=_left_s(until))
-            if known[0] != (found.records[0].mod_revision if found.records else 0):
-                record = await self._client.get(self._key, timeout=_left_s(until))
-                known = (0, []) if record is None else (record.mod_revision, unpacked(record.value))
-                self._known = known
+            result = await self._client.range(self._key, self._key + b"\0", keys_only=True, timeout=_remaining_s(until))
+            if cached[0] != (result.records[0].mod_revision if result.records else 0):
+                record = await self._client.get(self._key, timeout=_remaining_s(until))
+                cached = (0, []) if record is None else (record.mod_revision, unpack_libraries(record.value))
+                self._cache = cached
         except OutcomeUnknown as failure:  # reads have no side effects
             raise Unavailable(failure.message) from None
         except ValueError:
             raise CommandError("ERR the libraries are damaged; run FUNCTION FLUSH and reload them") from None
-        return known
+        return cached
 
-    async def change(self, store: Store, changed: Callable[[list[Library]], list[Library]], until: float) -> None:
+    async def update(self, store: Store, transform: Callable[[list[Library]], list[Library]], until: float) -> None:
         """Atomically apply `transform` to the libraries, calling it again after a conflict. Raises `CommandError`."""
         attempt = 0
         while True:
-            revision, before = await self.read(until)
-            put = Put(self._key, packed(changed(before)))
-            if (await store.client.txn([unchanged(self._key, revision)], [put], timeout=_left_s(until))).succeeded:
+            revision, libraries = await self.read(until)
+            put = Put(self._key, pack_libraries(transform(libraries)))
+            if (await store.client.txn([unchanged(self._key, revision)], [put], timeout=_remaining_s(until))).succeeded:
                 return
             attempt += 1
             await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, store.rng.random()))
@@ -73,23 +73,23 @@ class Libraries:
     async def replace(self, store: Store, libraries: list[Library], until: float) -> None:
         """Replace all libraries, even if their record is damaged."""
         if libraries:
-            await store.client.put(self._key, packed(libraries), timeout=_left_s(until))
+            await store.client.put(self._key, pack_libraries(libraries), timeout=_remaining_s(until))
         else:  # deletion works even when the store is full
-            await store.client.delete(self._key, timeout=_left_s(until))
+            await store.client.delete(self._key, timeout=_remaining_s(until))
 
 
-def packed(libraries: list[Library]) -> bytes:
+def pack_libraries(libraries: list[Library]) -> bytes:
     """Serialise libraries. Raises `CommandError` if two functions have the same name."""
     names = set()
     for library in libraries:
         for function in library.functions:
             if function.name.lower() in names:
-                raise CommandError(f"ERR Function {decoded(function.name)} already exists")
+                raise CommandError(f"ERR Function {to_str(function.name)} already exists")
             names.add(function.name.lower())
     return msgpack.encode(libraries)
 
 
-def unpacked(value: bytes) -> list[Library]:
+def unpack_libraries(value: bytes) -> list[Library]:
     """Deserialise libraries. Raises `ValueError` if the data is invalid."""
     try:
         return msgpack.decode(value, type=list[Library])
@@ -107,8 +107,8 @@ def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, F
     raise CommandError("ERR Function not found")
 
 
-def _left_s(until: float) -> float:
-    left_s = until - asyncio.get_running_loop().time()
-    if left_s < REMAINING_MIN_S:
+def _remaining_s(until: float) -> float:
+    remaining_s = until - asyncio.get_running_loop().time()
+    if remaining_s < REMAINING_MIN_S:
         raise GatewayBusy("timed out while loading code or retrying after concurrent library updates")
-    return left_s
+    return remaining_s

@@ -27,7 +27,7 @@ from msgspec import Struct
 import kvstore.redis.run  # noqa: F401  # registers the commands
 from kvstore.redis.arguments.registry import COMMANDS, Waits
 from kvstore.redis.gateway.scripts.libraries import Function, Library
-from kvstore.redis.gateway.scripts.lua_values import decoded, encoded, from_lua, to_lua, whole
+from kvstore.redis.gateway.scripts.lua_values import from_lua, to_bytes, to_int64, to_lua, to_str
 from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.protocol.reply import Reply
 
@@ -45,7 +45,7 @@ _COMPILED_MAX = 500
 _ARGUMENTS_MAX = 100
 _ARGUMENTS_BYTES_MAX = 1024 * 1024
 
-_FOLDER = Path(__file__).parent / "lualib"
+_LUALIB_DIR = Path(__file__).parent / "lualib"
 _FLAGS = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 _NOT_IN_SCRIPTS = frozenset(
     b"ACL AUTH BGREWRITEAOF BGSAVE BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMAX BZPOPMIN CLIENT CLUSTER CONFIG DEBUG DISCARD "
@@ -76,22 +76,22 @@ class Scripts:
 
     def __init__(self, *, memory_bytes_max: int = _MEMORY_BYTES_MAX, seconds_max: float = _SECONDS_MAX) -> None:
         self._memory_bytes_max = memory_bytes_max
-        self._half = memory_bytes_max // 2
+        self._soft_limit_bytes = memory_bytes_max // 2
         self._seconds_max = seconds_max
-        self._call: Call = _nobody
-        self.while_busy: Callable[[], None] | None = None
+        self._call: Call = _no_active_script
+        self.on_tick: Callable[[], None] | None = None
         self._may_write = False
         self._protocol = 2
-        self._until = inf
+        self._deadline = inf
         self._failure: BaseException | None = None  # the exception that aborts the current script
-        self._is_over = False  # once set, the runtime aborts any code and must be replaced
+        self._is_aborted = False  # once set, the runtime aborts any code and must be replaced
         self._commands = {
             spelling: command
             for name, command in COMMANDS.items()
             if name not in _NOT_IN_SCRIPTS and not name.startswith(b"_")
             for spelling in (name, name.lower())
         }
-        self._begin()
+        self._reset_runtime()
 
     def run(
         self, script: bytes, keys: Sequence[bytes], args: Sequence[bytes], call: Call, is_read_only: bool = False
@@ -102,10 +102,10 @@ class Scripts:
         `RequestRefused` on timeout.
         """
         try:
-            known = self._ready(script)
+            compiled = self._get_compiled(script)
         except CommandError as error:
             return error
-        return self._execute(known, keys, args, call, is_read_only, self._seconds_max)
+        return self._execute(compiled, keys, args, call, is_read_only, self._seconds_max)
 
     def run_function(
         self,
@@ -117,66 +117,71 @@ class Scripts:
         is_read_only: bool,
     ) -> Reply:
         """Run a function from the library `code`, like `run`. Raises `CommandError` if the code is invalid."""
-        library = self._ready(code, is_library=True)
-        known = _Script(library.function, decoded(function.name), True, b"no-writes" not in function.flags)
-        return self._execute(known, keys, [*args, function.name], call, is_read_only, self._seconds_max)
+        library = self._get_compiled(code, is_library=True)
+        compiled = _Script(library.function, to_str(function.name), True, b"no-writes" not in function.flags)
+        return self._execute(compiled, keys, [*args, function.name], call, is_read_only, self._seconds_max)
 
     def check_library(self, code: bytes) -> Library:
         """Load a library and return it with the functions that it registers. Raises `CommandError`."""
         name = _library_name(code)
         try:
-            found: Any = self._execute(self._ready(code, is_library=True), (), (), _nobody, False, _LOAD_SECONDS_MAX)
+            result: Any = self._execute(
+                self._get_compiled(code, is_library=True), (), (), _no_active_script, False, _LOAD_SECONDS_MAX
+            )
         except RequestRefused:
-            found = CommandError("ERR FUNCTION LOAD timeout")
-        if isinstance(found, CommandError):
-            raise CommandError(f"ERR Error registering functions: {found.text}")
-        if not found:
+            result = CommandError("ERR FUNCTION LOAD timeout")
+        if isinstance(result, CommandError):
+            raise CommandError(f"ERR Error registering functions: {result.text}")
+        if not result:
             raise CommandError("ERR No functions registered")
-        functions = [Function(one, about, sorted(set(flags), key=_FLAGS.index)) for one, about, flags in found]
+        functions = [
+            Function(function_name, description, sorted(set(flags), key=_FLAGS.index))
+            for function_name, description, flags in result
+        ]
         return Library(name, code, functions)
 
     def check(self, script: bytes) -> None:
         """Raise `CommandError` if the script does not compile."""
-        self._ready(script)
+        self._get_compiled(script)
 
     # --- Lua ----------------------------------------------------------------------------------------------------------
 
-    def _ready(self, script: bytes, is_library: bool = False) -> _Script:
+    def _get_compiled(self, script: bytes, is_library: bool = False) -> _Script:
         """Return the compiled script, first freeing enough memory to start it. Raises `CommandError`."""
-        if self._used() > self._half:
-            self._make_room()
+        if self._memory_used() > self._soft_limit_bytes:
+            self._free_memory()
         return self._compiled.get((script, is_library)) or self._compile(script, is_library)
 
     def _execute(
         self,
-        known: _Script,
+        compiled: _Script,
         keys: Sequence[bytes],
         args: Sequence[bytes],
         call: Call,
         is_read_only: bool,
         limit_s: float,
     ) -> Reply:
-        if is_read_only and known.has_flags and known.writes:
+        if is_read_only and compiled.has_flags and compiled.writes:
             return CommandError("ERR Can not execute a script with write flag using *_ro command.")
         self._call = call
-        self._may_write = known.writes and not is_read_only
+        self._may_write = compiled.writes and not is_read_only
         self._protocol = 2
-        self._until = monotonic() + limit_s
+        self._deadline = monotonic() + limit_s
         try:
-            result = self._start(known.function, keys, args)
+            result = self._invoke(compiled.function, keys, args)
             if self._failure is None:
-                return result if type(result) is bytes or type(result) is int else self._reply(known.name, result)
+                return result if type(result) is bytes or type(result) is int else self._to_reply(compiled.name, result)
         except lua51.LuaError as error:
             if self._failure is None:
-                return _broken(known.name, str(error) or "not enough memory")
+                return _runtime_error(compiled.name, str(error) or "not enough memory")
         finally:
-            self._call, self._until = _nobody, inf
+            self._call, self._deadline = _no_active_script, inf
         failure, self._failure = self._failure, None
-        if self._is_over:
-            self._begin()
+        if self._is_aborted:
+            self._reset_runtime()
         raise failure
 
-    def _begin(self) -> None:
+    def _reset_runtime(self) -> None:
         """Create a fresh Lua runtime with an empty script cache."""
         self._lua = lua = lua51.LuaRuntime(
             encoding=None,
@@ -184,52 +189,61 @@ class Scripts:
             unpack_returned_tuples=True,
             register_eval=False,
             register_builtins=False,
-            attribute_handlers=(_refuse, _refuse),  # defence in depth: scripts never see Python objects
+            attribute_handlers=(_deny_access, _deny_access),  # defence in depth: scripts never see Python objects
         )
-        self._used: Callable[[], int] = lua.get_memory_used
+        self._memory_used: Callable[[], int] = lua.get_memory_used
         self._compiled: FIFOCache[tuple[bytes, bool], _Script] = FIFOCache(_COMPILED_MAX)
-        self._is_over = False
+        self._is_aborted = False
 
-        def load(name: str, *needs: Any) -> Any:
-            return lua.execute((_FOLDER / f"{name}.lua").read_bytes(), *needs, name=b"=[redis]")
+        def load(name: str, *dependencies: Any) -> Any:
+            return lua.execute((_LUALIB_DIR / f"{name}.lua").read_bytes(), *dependencies, name=b"=[redis]")
 
         self._dump, unpack = lua.eval(b"string.dump"), lua.eval(b"unpack")
         errors, floats, state = load("errors"), load("floats"), lua.table_from({b"protocol": 2})
-        protected, safe = load("guards", errors)
+        read_only, safe = load("guards", errors)
         bit, replies = load("bit", errors), load("replies", state)
         libraries = {
             b"bit": bit,
             b"cjson": load("cjson", errors, state),
             b"cmsgpack": load("cmsgpack", errors, floats, unpack),
-            b"coroutine": load("clock", errors, self._is_time_over),
+            b"coroutine": load("clock", errors, self._should_abort),
             b"random": load("random", errors, state, int.from_bytes(os.urandom(4), "big")),
             b"redis": load(
-                "redis", state, self._ask, self._restrict, _is_command, self._digest, _write_log, self._set_protocol
+                "redis",
+                state,
+                self._redis_call,
+                self._restore_memory_limit,
+                _is_command,
+                self._digest,
+                _write_log,
+                self._set_protocol,
             ),
             b"struct": load("struct", errors, bit, floats, unpack),
         }
-        self._run, self._prepare, visible = load(
-            "sandbox", errors, state, protected, safe, lua.table_from(libraries), replies
+        self._run, self._prepare, environment = load(
+            "sandbox", errors, state, read_only, safe, lua.table_from(libraries), replies
         )
-        self._prepare_library = load("functions", protected, visible, lua.table_from({flag: flag for flag in _FLAGS}))
-        self._more = replies.more
+        self._prepare_library = load(
+            "functions", read_only, environment, lua.table_from({flag: flag for flag in _FLAGS})
+        )
+        self._next_chunk = replies.more
         # Remove Lua's real globals and lock the metatable of Python objects.
         lua.execute(
             b"local all = _G for name in next, all do if name ~= 'getmetatable' then all[name] = nil end end "
             b"getmetatable((...)).__metatable, all.getmetatable = false, nil",
-            self._ask,
+            self._redis_call,
         )
 
-    def _restrict(self) -> None:
+    def _restore_memory_limit(self) -> None:
         self._lua.set_max_memory(self._memory_bytes_max)
 
-    def _make_room(self) -> None:
+    def _free_memory(self) -> None:
         """Collect garbage, and replace the runtime if that does not free enough memory."""
         self._lua.set_max_memory(0)
         self._lua.gccollect()
-        self._restrict()
-        if self._used() > self._half:
-            self._begin()
+        self._restore_memory_limit()
+        if self._memory_used() > self._soft_limit_bytes:
+            self._reset_runtime()
 
     def _compile(self, script: bytes, is_library: bool) -> _Script:
         """Compile and cache a script. Raises `CommandError`."""
@@ -237,7 +251,7 @@ class Scripts:
             line_end, has_flags, writes = len(script.partition(b"\n")[0]), False, False
             name, source, kind, prepare = "", b"@user_function", "function", self._prepare_library
         else:
-            line_end, has_flags, writes = _flags(script)
+            line_end, has_flags, writes = _parse_shebang(script)
             name, source, kind, prepare = _digest(script), b"@user_script", "script (new function)", self._prepare
         code = script[line_end:]
         if code.startswith(b"\x1b"):  # bytecode could escape the sandbox; a space makes it a syntax error
@@ -246,59 +260,59 @@ class Scripts:
         lua.set_max_memory(0)
         try:
             compiled = lua.compile(code, name=source)
-            function = prepare(lua.compile(keep_lines(self._dump(compiled)), name=source))
+            function = prepare(lua.compile(remove_tail_calls(self._dump(compiled)), name=source))
         except lua51.LuaSyntaxError as error:
-            raise CommandError(f"ERR Error compiling {kind}: {decoded(error.args[0])}") from None
+            raise CommandError(f"ERR Error compiling {kind}: {to_str(error.args[0])}") from None
         finally:
-            self._restrict()
-        if self._used() > self._half:
-            self._make_room()
+            self._restore_memory_limit()
+        if self._memory_used() > self._soft_limit_bytes:
+            self._free_memory()
             raise CommandError(f"ERR Error compiling {kind}: not enough memory")
-        found = self._compiled[script, is_library] = _Script(function, name, has_flags, writes)
-        return found
+        entry = self._compiled[script, is_library] = _Script(function, name, has_flags, writes)
+        return entry
 
-    def _start(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
+    def _invoke(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
         """Call a compiled script through `run` in `lualib/sandbox.lua`, and return the raw result."""
         count = len(keys) + len(args)
         if count <= _ARGUMENTS_MAX and sum(map(len, keys)) + sum(map(len, args)) <= _ARGUMENTS_BYTES_MAX:
             return self._run(function, len(keys), *keys, *args)
         self._lua.set_max_memory(0)
         tables = self._lua.table_from(keys), self._lua.table_from(args)
-        self._restrict()
+        self._restore_memory_limit()
         return self._run(function, -1, *tables)
 
-    def _reply(self, name: str, result: Any) -> Reply:
+    def _to_reply(self, name: str, result: Any) -> Reply:
         """Convert the result of `_invoke` to a reply."""
         if type(result) is not tuple:
-            return None if result is None else whole(result)
-        has_more, *row = result
+            return None if result is None else to_int64(result)
+        has_more, *values = result
         while has_more:
-            has_more, *rest = self._more()
-            row += rest
-        if row[0] is not True or row[1] != b"!":
-            return from_lua(row)
-        text, source, line = row[2:]
+            has_more, *rest = self._next_chunk()
+            values += rest
+        if values[0] is not True or values[1] != b"!":
+            return from_lua(values)
+        text, source, line = values[2:]
         if source is False:
-            return _broken(name, decoded(text))
-        where = "" if source is None or not name else f" script: {name}, on {decoded(source)}:{line}."
-        return CommandError(decoded(text) + where)
+            return _runtime_error(name, to_str(text))
+        location = "" if source is None or not name else f" script: {name}, on {to_str(source)}:{line}."
+        return CommandError(to_str(text) + location)
 
     # --- callbacks from Lua -------------------------------------------------------------------------------------------
 
-    def _ask(self, *args: bytes) -> Any:
+    def _redis_call(self, *args: bytes) -> Any:
         """Run a command for a script. The return values are described in `lualib/redis.lua`.
 
         Lua must not run out of memory while receiving the result, so when memory is low, the limit stays lifted until
         Lua calls `_restore_memory_limit`. This method never raises, because the script could catch the exception.
         """
         try:
-            used = self._used()
-            is_full = used > self._half
+            used = self._memory_used()
+            is_memory_low = used > self._soft_limit_bytes
             # A reply may push Lua over its limit, in which case the next call must fail.
-            reply = self._reply_to(args) if used < self._memory_bytes_max else CommandError("ERR not enough memory")
+            reply = self._run_command(args) if used < self._memory_bytes_max else CommandError("ERR not enough memory")
             if type(reply) is int:
                 return reply
-            if not is_full:
+            if not is_memory_low:
                 if type(reply) is bytes:
                     return reply
                 if type(reply) is str:
@@ -310,56 +324,56 @@ class Scripts:
             if type(reply) is str:
                 status = reply.encode()
             elif isinstance(reply, CommandError):
-                error = encoded(reply.text)
+                error = to_bytes(reply.text)
             else:
                 value = to_lua(reply, self._protocol, self._lua.table_from)
-            if not is_full:
-                self._restrict()
-            return value, error, status, is_full
+            if not is_memory_low:
+                self._restore_memory_limit()
+            return value, error, status, is_memory_low
         except BaseException as failure:
             self._failure = self._failure or failure
-            self._restrict()
+            self._restore_memory_limit()
             return None, False
 
-    def _reply_to(self, args: tuple[bytes, ...]) -> Reply:
+    def _run_command(self, args: tuple[bytes, ...]) -> Reply:
         """Run a command if the script is allowed to, and return the reply."""
         if self._failure is not None:  # the script caught the error that should have aborted it
             raise self._failure
         command = self._commands.get(args[0]) or self._commands.get(args[0].upper())
         if command is None or not (len(args) == command.count or 0 < -command.count <= len(args)):
-            return _refusal(args)
+            return _invalid_call_error(args)
         if command.writes and not self._may_write:
             return CommandError("ERR Write commands are not allowed from read-only scripts.")
-        if monotonic() > self._until:
-            raise self._too_long()
-        if command.waits is not None and command.name.startswith("XREAD") and _has_block(command.waits, args):
-            return CommandError(f"ERR {decoded(args[0])} command is not allowed with BLOCK option from scripts")
+        if monotonic() > self._deadline:
+            raise self._timeout_error()
+        if command.waits is not None and command.name.startswith("XREAD") and _has_block_option(command.waits, args):
+            return CommandError(f"ERR {to_str(args[0])} command is not allowed with BLOCK option from scripts")
         return self._call(list(args))
 
-    def _too_long(self) -> RequestRefused:
+    def _timeout_error(self) -> RequestRefused:
         return RequestRefused(f"ERR the script ran for more than {self._seconds_max:g} s and was stopped")
 
-    def _is_time_over(self) -> bool:
+    def _should_abort(self) -> bool:
         """Call `on_tick`, check the deadline, and return whether Lua must abort the script."""
         try:
-            if self._failure is None and self.while_busy is not None and self._until < inf:
-                self.while_busy()
+            if self._failure is None and self.on_tick is not None and self._deadline < inf:
+                self.on_tick()
         except BaseException as failure:  # must not propagate into Lua, where the script could catch it
             self._failure = failure
-        if monotonic() > self._until:
-            self._failure = self._failure or self._too_long()
-        self._is_over = self._failure is not None
-        return self._is_over
+        if monotonic() > self._deadline:
+            self._failure = self._failure or self._timeout_error()
+        self._is_aborted = self._failure is not None
+        return self._is_aborted
 
     def _digest(self, text: bytes) -> bytes | None:
         """Return the SHA-1 hex digest of a string, or None if Lua is low on memory."""
-        return None if self._used() > self._half else _digest(text).encode()
+        return None if self._memory_used() > self._soft_limit_bytes else _digest(text).encode()
 
     def _set_protocol(self, protocol: int) -> None:
         self._protocol = protocol
 
 
-def _flags(script: bytes) -> tuple[int, bool, bool]:
+def _parse_shebang(script: bytes) -> tuple[int, bool, bool]:
     """Return the offset of the script's body, whether it has a shebang, and whether it may write.
 
     Raises `CommandError` if the shebang is invalid.
@@ -371,15 +385,15 @@ def _flags(script: bytes) -> tuple[int, bool, bool]:
         raise CommandError("ERR Invalid script shebang")
     engine, *options = script[:line_end].split(b" ")
     if engine != b"#!lua":
-        raise CommandError(f"ERR Unexpected engine in script shebang: {decoded(engine)}")
+        raise CommandError(f"ERR Unexpected engine in script shebang: {to_str(engine)}")
     flags: list[bytes] = []
     for option in filter(None, options):
         if not option.startswith(b"flags="):
-            raise CommandError(f"ERR Unknown lua shebang option: {decoded(option)}")
+            raise CommandError(f"ERR Unknown lua shebang option: {to_str(option)}")
         flags += filter(None, option.removeprefix(b"flags=").split(b","))
     for flag in flags:
         if flag not in _FLAGS:
-            raise CommandError(f"ERR Unexpected flag in script shebang: {decoded(flag)}")
+            raise CommandError(f"ERR Unexpected flag in script shebang: {to_str(flag)}")
     return line_end, True, b"no-writes" not in flags
 
 
@@ -393,7 +407,7 @@ def _library_name(code: bytes) -> bytes:
     name = None
     for option in options:
         if option[:5].lower() != b"name=":
-            raise CommandError(f"ERR Invalid metadata value given: {decoded(option)}")
+            raise CommandError(f"ERR Invalid metadata value given: {to_str(option)}")
         if name is not None:
             raise CommandError("ERR Invalid metadata value, name argument was given multiple times")
         name = option[5:].strip(b"\"'")
@@ -405,18 +419,18 @@ def _library_name(code: bytes) -> bytes:
             "character long"
         )
     if engine.lower() != b"#!lua":
-        raise CommandError(f"ERR Engine '{decoded(engine[2:])}' not found")
+        raise CommandError(f"ERR Engine '{to_str(engine[2:])}' not found")
     return name
 
 
-def _has_block(waits: Waits, args: tuple[bytes, ...]) -> bool:
+def _has_block_option(parse_timeout: Waits, args: tuple[bytes, ...]) -> bool:
     try:
-        return waits(args) is not None
+        return parse_timeout(args) is not None
     except CommandError:  # the command itself reports this error
         return False
 
 
-def _refusal(args: tuple[bytes, ...]) -> CommandError:
+def _invalid_call_error(args: tuple[bytes, ...]) -> CommandError:
     """Return the error for an unknown or forbidden command, or for a wrong number of arguments."""
     name = args[0].upper()
     command = None if name.startswith(b"_") else COMMANDS.get(name)
@@ -427,7 +441,7 @@ def _refusal(args: tuple[bytes, ...]) -> CommandError:
     return CommandError("ERR Unknown Redis command called from script")
 
 
-def _broken(name: str, text: str) -> CommandError:
+def _runtime_error(name: str, text: str) -> CommandError:
     """Return the error for a failure of Lua itself, such as running out of memory."""
     return CommandError(f"ERR Error running script {name}, {text[:100]}" if name else f"ERR {text[:100]}")
 
@@ -444,11 +458,11 @@ def _write_log(level: int, text: bytes) -> None:
     _log.log(_LOG_LEVELS[level], "script: %r", text.decode(errors="replace"))
 
 
-def _nobody(args: list[bytes]) -> NoReturn:
+def _no_active_script(args: list[bytes]) -> NoReturn:
     raise RuntimeError("no script is running")
 
 
-def _refuse(*args: object) -> NoReturn:
+def _deny_access(*args: object) -> NoReturn:
     raise AttributeError("scripts cannot access Python attributes")
 
 
@@ -458,54 +472,54 @@ def _refuse(*args: object) -> NoReturn:
 # as ordinary calls. As a result, tail recursion is limited to a depth of about 20,000.
 
 _HEADER_BYTES = 12
-_OPCODE = 0x3F
+_OPCODE_MASK = 0x3F
 _CALL, _TAIL_CALL = 28, 29
 _NIL, _BOOLEAN, _NUMBER = 0, 1, 3  # constant types; any other constant is a string
 _INT = struct.Struct("@i")
 _SIZE = struct.Struct("@N")
 
 
-def keep_lines(code: bytes) -> bytes:
+def remove_tail_calls(code: bytes) -> bytes:
     """Replace the tail calls in `string.dump` output with ordinary calls."""
-    changed = bytearray(code)
-    _function(changed, _HEADER_BYTES)
-    return bytes(changed)
+    patched = bytearray(code)
+    _patch_function(patched, _HEADER_BYTES)
+    return bytes(patched)
 
 
-def _function(code: bytearray, at: int) -> int:
+def _patch_function(code: bytearray, offset: int) -> int:
     """Patch the function at `offset` in place, and return its end offset."""
-    at = _string(code, at) + 2 * _INT.size + 4  # source name, line range and four one-byte fields
-    count, at = _count(code, at)
-    for place in range(at, at + _INT.size * count, _INT.size):
-        (instruction,) = _INT.unpack_from(code, place)
-        if instruction & _OPCODE == _TAIL_CALL:
-            _INT.pack_into(code, place, instruction & ~_OPCODE | _CALL)
-    count, at = _count(code, at + _INT.size * count)
+    offset = _skip_string(code, offset) + 2 * _INT.size + 4  # source name, line range and four one-byte fields
+    count, offset = _read_count(code, offset)
+    for position in range(offset, offset + _INT.size * count, _INT.size):
+        (instruction,) = _INT.unpack_from(code, position)
+        if instruction & _OPCODE_MASK == _TAIL_CALL:
+            _INT.pack_into(code, position, instruction & ~_OPCODE_MASK | _CALL)
+    count, offset = _read_count(code, offset + _INT.size * count)
     for _ in range(count):
-        kind = code[at]
-        at += 1
+        kind = code[offset]
+        offset += 1
         if kind == _BOOLEAN:
-            at += 1
+            offset += 1
         elif kind == _NUMBER:
-            at += 8
+            offset += 8
         elif kind != _NIL:
-            at = _string(code, at)
-    count, at = _count(code, at)
+            offset = _skip_string(code, offset)
+    count, offset = _read_count(code, offset)
     for _ in range(count):
-        at = _function(code, at)
-    count, at = _count(code, at)
-    count, at = _count(code, at + _INT.size * count)  # line numbers
+        offset = _patch_function(code, offset)
+    count, offset = _read_count(code, offset)
+    count, offset = _read_count(code, offset + _INT.size * count)  # line numbers
     for _ in range(count):
-        at = _string(code, at) + 2 * _INT.size  # local variables
-    count, at = _count(code, at)
+        offset = _skip_string(code, offset) + 2 * _INT.size  # local variables
+    count, offset = _read_count(code, offset)
     for _ in range(count):
-        at = _string(code, at)  # upvalue names
-    return at
+        offset = _skip_string(code, offset)  # upvalue names
+    return offset
 
 
-def _count(code: bytearray, at: int) -> tuple[int, int]:
-    return _INT.unpack_from(code, at)[0], at + _INT.size
+def _read_count(code: bytearray, offset: int) -> tuple[int, int]:
+    return _INT.unpack_from(code, offset)[0], offset + _INT.size
 
 
-def _string(code: bytearray, at: int) -> int:
-    return at + _SIZE.size + int(_SIZE.unpack_from(code, at)[0])
+def _skip_string(code: bytearray, offset: int) -> int:
+    return offset + _SIZE.size + int(_SIZE.unpack_from(code, offset)[0])

@@ -38,7 +38,7 @@ def to_lua(reply: Any, protocol: int, table: Callable[[Any], Any]) -> Any:
     if isinstance(reply, float):
         return table({b"double": reply}) if protocol == 3 else write_real(reply)
     if isinstance(reply, CommandError):
-        return table({b"err": encoded(reply.text)})
+        return table({b"err": to_bytes(reply.text)})
     if isinstance(reply, dict):
         if protocol == 3:
             return table({b"map": table({name: to_lua(value, 3, table) for name, value in reply.items()})})
@@ -50,54 +50,54 @@ def to_lua(reply: Any, protocol: int, table: Callable[[Any], Any]) -> Any:
     return table([part if type(part) is bytes else to_lua(part, protocol, table) for part in reply])
 
 
-def encoded(text: str) -> bytes:
+def to_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
-def decoded(text: bytes) -> str:
-    return text.decode(errors="surrogateescape")
+def to_str(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")
 
 
-def from_lua(row: list[Any]) -> Reply:
+def from_lua(values: list[Any]) -> Reply:
     """Rebuild a reply from its flattened form (see `lualib/replies.lua`)."""
     # Fast path: a tagged value takes at least three slots, so if the lengths agree, this is an array of scalars.
-    if row[0] is True and row[1] == b"*" and row[2] == len(row) - 3:
-        return [whole(part) if type(part) is float else part for part in row[3:]]
-    return _next(iter(row))
+    if values[0] is True and values[1] == b"*" and values[2] == len(values) - 3:
+        return [to_int64(part) if type(part) is float else part for part in values[3:]]
+    return _read_value(iter(values))
 
 
-def _next(row: Iterator[Any]) -> Reply:
-    value = next(row)
+def _read_value(values: Iterator[Any]) -> Reply:
+    value = next(values)
     if value is not True:
-        return whole(value) if type(value) is float else value
-    kind, content = next(row), next(row)
+        return to_int64(value) if type(value) is float else value
+    kind, content = next(values), next(values)
     if kind == b"*":
-        return [_next(row) for _ in range(content)]
+        return [_read_value(values) for _ in range(content)]
     if kind == b"+":
         status: str = content.decode(errors="replace")
         return status.replace("\r", " ").replace("\n", " ")
     if kind == b"-":
-        return CommandError(decoded(content))
+        return CommandError(to_str(content))
     if kind == b"%":
-        return {_key(_next(row)): _next(row) for _ in range(content)}
+        return {_to_hashable(_read_value(values)): _read_value(values) for _ in range(content)}
     if kind == b"~":
-        return Members([_next(row) for _ in range(content)])  # type: ignore[misc]
+        return Members([_read_value(values) for _ in range(content)])  # type: ignore[misc]
     if kind == b",":
         return float(content)
     if kind == b"(":
         return BigNumber(content.replace(b"\r", b" ").replace(b"\n", b" "))
     if kind == b"=":
-        text = Verbatim(next(row))
+        text = Verbatim(next(values))
         text.format = content[:3].ljust(3)
         return text
     return bool(content)
 
 
-def whole(number: float) -> int:
+def to_int64(number: float) -> int:
     """Truncate a number to an integer. As in Redis, values outside the 64-bit range become `INT64_MIN`."""
     return int(number) if INT64_MIN <= number <= INT64_MAX else INT64_MIN
 
 
-def _key(reply: Reply) -> Any:
+def _to_hashable(reply: Reply) -> Any:
     """Convert lists to tuples, so that the reply can be used as a dict key."""
-    return tuple(map(_key, reply)) if isinstance(reply, list) else reply
+    return tuple(map(_to_hashable, reply)) if isinstance(reply, list) else reply

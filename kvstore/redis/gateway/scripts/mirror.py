@@ -24,7 +24,7 @@ from typing import Any
 from kvstore.protocol.model import AT, WatchedKey
 from kvstore.protocol.versions import VERSION
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.copy import Ask, Changed, Denied, Fetched, Page, TooLarge, Want
+from kvstore.redis.gateway.scripts.copy import Changed, Denied, Page, ReadStore, RecordCache, Target, TooLarge
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
@@ -32,101 +32,104 @@ from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, deadline_of, decode_record
 
 # The mirror is reset after receiving this much data, which corresponds to a few thousand jobs.
-_REPLIES_BYTES_MAX = 8 * 1024 * 1024
+_RECEIVED_BYTES_MAX = 8 * 1024 * 1024
 # Limits on the declared keys that fit in the first request.
 _DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
 # TTLs count from the time of the read. If the effects arrive more than this much later, the scripts are retried.
-_LATE_MS = 500
+_COMMIT_DELAY_MS_MAX = 500
 # That delay could cut a shorter TTL by more than a tenth, so the store runs such commands and counts from the commit.
-_LIFE_MS_MIN = 10 * _LATE_MS
+_TTL_MS_MIN = 10 * _COMMIT_DELAY_MS_MAX
 # Keys that scripts wrote but that never reached the store stay in the sorted key list, where they slow down scans.
-_UNTOLD_MAX = 4096
+_UNCOMMITTED_KEYS_MAX = 4096
 # After this many batches without a wrong guess, guesses are verified only at commit. A wrong one then costs a batch.
 _TRUSTED_AFTER = 8
 # A table's page size carries over from the previous batch, up to this limit.
 _FIRST_PAGE_MAX = 512
 
 
-class Mirror(Fetched):
+class Mirror(RecordCache):
     """A `RecordCache` that outlives a batch. Call `follow` before each batch and `trim` after it.
 
     `late_ms` is how far the real time may be ahead of `now_ms`, or None if unknown.
     """
 
     def __init__(self) -> None:
-        super().__init__(_nobody, REDIS_ROOT)
-        self.revision = self.replies_bytes = self._version = 0
+        super().__init__(_no_active_batch, REDIS_ROOT)
+        self.revision = self.received_bytes = self._version = 0
         self.late_ms: int | None = None
         self._history = "", 0  # cluster ID and checksum at `revision`
-        self._has_kept_up = False  # whether the last update was incremental
-        self._right_batches = 0
-        self._begin_batch()
+        self._is_in_sync = False  # whether the last update was incremental
+        self._correct_streak = 0
+        self._start_batch()
 
-    def _begin_batch(self) -> None:
+    def _start_batch(self) -> None:
         sizes = self.page_sizes
         self.page_sizes = {prefix: min(sizes[prefix], _FIRST_PAGE_MAX) for prefix in sizes.keys() & self._owners.keys()}
         self.requests = 1
         self._owners.clear()
-        self._met: set[bytes] = set()
+        self._seen: set[bytes] = set()
         self._expired: set[bytes] = set()
-        self._from_ms, self._until_ms = 0, self.now_ms + _LATE_MS
+        self._from_ms, self._until_ms = 0, self.now_ms + _COMMIT_DELAY_MS_MAX
         self._is_raw, self._has_moving_deadline = True, False
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.clear()
-        self.revision = self.replies_bytes = self._right_batches = 0
+        self.revision = self.received_bytes = self._correct_streak = 0
 
-    def follow(self, ask: Ask, database: int, names: Sequence[bytes], ends: int) -> bool:
+    def follow(self, read_store: ReadStore, database: int, names: Sequence[bytes], ends: int) -> bool:
         """Catch up to the current revision and fetch keys as `load` does. Return False if the mirror cannot be used.
 
         Raises `RequestRefused` if the store does not reply.
         """
         if len(names) > _DECLARED_MAX or sum(map(len, names)) > _DECLARED_BYTES_MAX:
             return False
-        self._ask, prefix = ask, self._root + b"%d/" % database
-        asked = [name for name in names if prefix + name not in self.records] if self._has_kept_up else names
-        commands = [[b"_CHANGES", b"%d" % self.revision, *asked], [b"_ENDS", b"%d" % ends, *asked]]
+        self._read_store, prefix = read_store, self._root + b"%d/" % database
+        missing = [name for name in names if prefix + name not in self.records] if self._is_in_sync else names
+        commands = [[b"_CHANGES", b"%d" % self.revision, *missing], [b"_ENDS", b"%d" % ends, *missing]]
         try:
-            found, *rest = ask(database, commands if asked else commands[:1])
+            reply, *rest = read_store(database, commands if missing else commands[:1])
         except (TooLarge, Denied):
             return False
-        if type(found) is not bytes:  # permission denied
+        if type(reply) is not bytes:  # permission denied
             return False
-        changes = decode_changes(found)
+        changes = decode_changes(reply)
         # Revision numbers repeat after a cluster is recreated or its disks are rolled back.
-        self._has_kept_up = changes.changed is not None and (changes.cluster_id, changes.checksums[0]) == self._history
+        self._is_in_sync = changes.changed is not None and (changes.cluster_id, changes.checksums[0]) == self._history
         self._history = changes.cluster_id, changes.checksums[1]
-        if not self._has_kept_up:
-            self._forget()
-            if len(asked) < len(names):
-                return self.follow(ask, database, names, ends)
+        if not self._is_in_sync:
+            self._reset()
+            if len(missing) < len(names):
+                return self.follow(read_store, database, names, ends)
         self.revision, self.now_ms = changes.revision, changes.now_ms
         self.leapt_ms, self.late_ms = changes.leapt_ms, changes.late_ms
         self._version = changes.version
-        self._begin_batch()
+        self._start_batch()
         for packed in (*(changes.changed or ()), changes.asked):
-            self._take(packed)
-        self._add_ends(rest[0] if asked else ())
+            self._apply(packed)
+        self._add_ends(rest[0] if missing else ())
         return True
 
     def trim(self) -> None:
         """Reset the mirror if it has grown too large or is no longer raw."""
-        self._ask = _nobody
+        self._read_store = _no_active_batch
         self.unsorted.clear()  # keys written by the scripts
-        is_large = self.replies_bytes > _REPLIES_BYTES_MAX or len(self._order) > len(self.records) + _UNTOLD_MAX
+        is_large = (
+            self.received_bytes > _RECEIVED_BYTES_MAX
+            or len(self._sorted_keys) > len(self.records) + _UNCOMMITTED_KEYS_MAX
+        )
         if is_large or not self._is_raw:
-            self._forget()
+            self._reset()
 
     @property
     def is_trusted(self) -> bool:
         """Whether recent guesses have been reliable enough to defer verification to the commit."""
-        return self._right_batches >= _TRUSTED_AFTER
+        return self._correct_streak >= _TRUSTED_AFTER
 
-    def note_guesses(self, *, were_right: bool) -> None:
-        self._right_batches = self._right_batches + 1 if were_right else 0
+    def record_guesses(self, *, all_correct: bool) -> None:
+        self._correct_streak = self._correct_streak + 1 if all_correct else 0
 
     @property
-    def has_met_expired(self) -> bool:
+    def has_read_expired(self) -> bool:
         """Whether this batch read an expired key. The log may not have reached its expiry time yet."""
         return bool(self._expired)
 
@@ -135,7 +138,7 @@ class Mirror(Fetched):
 
         `relative_deadlines` are the deadlines that its commands computed from TTLs.
         """
-        if relative_deadlines and min(relative_deadlines) < self.now_ms + _LIFE_MS_MIN:
+        if relative_deadlines and min(relative_deadlines) < self.now_ms + _TTL_MS_MIN:
             return False
         is_time_sure = self.late_ms is not None and not self._has_moving_deadline
         return self._is_raw and is_time_sure and self._version == VERSION
@@ -146,21 +149,21 @@ class Mirror(Fetched):
         `read` contains the record keys that were read or guessed to be absent.
         """
         revisions, garbage = self.revisions, self._root + GARBAGE
-        found = {key: revisions.get(key, 0) for key in (*read, self._root + SETTINGS)}
+        read_revisions = {key: revisions.get(key, 0) for key in (*read, self._root + SETTINGS)}
         # The sweep deletes member records without changing their key, so only a node knows where new garbage starts.
         if any(key.startswith(garbage) for key in written):
             return None
-        return effects.packed_if_small(effects.Effects(found, written, self._from_ms, self._until_ms))
+        return effects.packed_if_small(effects.Effects(read_revisions, written, self._from_ms, self._until_ms))
 
     # --- RecordCache overrides ----------------------------------------------------------------------------------------
 
-    def meet(self, key: bytes) -> None:
+    def on_read(self, key: bytes) -> None:
         record = self.records.get(key)
-        if record is None or key in self._met:
+        if record is None or key in self._seen:
             return
         stored = decode_record(record)
         self._add_owner(key, stored)
-        self._met.add(key)
+        self._seen.add(key)
         if stored.deadline_ms:
             self._has_moving_deadline |= stored.leapt_ms is not None
             deadline_ms = deadline_of(stored, self.leapt_ms)
@@ -171,58 +174,58 @@ class Mirror(Fetched):
                 self._expired.add(key)
 
     def watched(self, key: bytes) -> WatchedKey:
-        found = super().watched(key)
-        return WatchedKey(found.database, found.key, 0) if key in self._expired else found
+        watched = super().watched(key)
+        return WatchedKey(watched.database, watched.key, 0) if key in self._expired else watched
 
-    def fetch(self, wants: Iterable[Want], spare: Sequence[Want] = ()) -> None:
+    def fetch(self, targets: Iterable[Target], prefetch: Sequence[Target] = ()) -> None:
         """Fetch records, raising `Changed` on any rejection because the mirror's revision may have been compacted."""
-        super().fetch(wants, spare)
+        super().fetch(targets, prefetch)
         if self.denied:
             self.denied.clear()
             raise Changed
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
         self.requests += 1
-        revision, name_at = b"%d" % self.revision, len(self._root + b"%d/" % database)
-        first = [b"_CHANGES", revision, *[key[name_at:] for key in keys]]
-        replies = self._ask(database, [[AT, revision], first, *commands])
+        revision, name_offset = b"%d" % self.revision, len(self._root + b"%d/" % database)
+        changes_command = [b"_CHANGES", revision, *[key[name_offset:] for key in keys]]
+        replies = self._read_store(database, [[AT, revision], changes_command, *commands])
         if type(replies[0]) is not bytes:  # a permission has been revoked
             raise Changed
-        self._take(decode_changes(replies[0]).asked)
+        self._apply(decode_changes(replies[0]).asked)
         return [[replies[0]], *replies[1:]]
 
-    def _add_page(self, page: Page, found: list[Any]) -> None:
+    def _add_page(self, page: Page, reply: list[Any]) -> None:
         if page.start.startswith(self.members):
-            super()._add_page(page, found)
+            super()._add_page(page, reply)
             return
         self._is_raw = False  # a page of keys omits expired ones
         prefix = self._root + b"%d/" % self.watched(page.start).database
-        super()._add_page(page, found)
-        for name in found[::3]:
-            self.meet(prefix + name)
+        super()._add_page(page, reply)
+        for name in reply[::3]:
+            self.on_read(prefix + name)
 
-    def _note_key(self, key: bytes, record: bytes) -> None:
+    def _on_key_fetched(self, key: bytes, record: bytes) -> None:
         """Do nothing, because `on_read` decodes keys lazily."""
 
-    def _refuse_second_owner(self, first: WatchedKey) -> None:
+    def _reject_second_owner(self, first: WatchedKey) -> None:
         raise RequestRefused(DAMAGED)  # all records share one revision, so this cannot be a rename
 
-    def _take(self, packed: bytes) -> None:
+    def _apply(self, packed: bytes) -> None:
         """Apply packed `Raw` records to the mirror."""
         raw, bounds = decode_raw(packed), self.bounds
-        gone = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
+        deleted = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
         self.records.update(raw.records)
         self.revisions.update(raw.revisions)
         self.unsorted += [
             key for key, record in raw.records.items() if record is not None and bisect_right(bounds, key) % 2
         ]
-        order = self.order()
-        for key in gone:
+        keys = self.sorted_keys()
+        for key in deleted:
             self.revisions.pop(key, None)
-            at = bisect_left(order, key)
-            if order[at : at + 1] == [key]:
-                del order[at]
+            index = bisect_left(keys, key)
+            if keys[index : index + 1] == [key]:
+                del keys[index]
 
 
-def _nobody(database: int, commands: list[Command]) -> list[Any]:
+def _no_active_batch(database: int, commands: list[Command]) -> list[Any]:
     raise RuntimeError("no batch is running")

@@ -22,11 +22,11 @@ from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
 from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, rejection_reply
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
-from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Calls, Hints
-from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpacked
+from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, RecordCache, TooLarge, WrongGuess
+from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Hints, ScriptCalls
+from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpack_libraries
 from kvstore.redis.gateway.scripts.lua import Call, Scripts
-from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.listings import LISTING, Listings
@@ -40,22 +40,22 @@ from kvstore.work import TooMuchWork
 
 EVAL = {b"EVAL": False, b"EVAL_RO": True}
 """Maps each command that carries a script's source to whether it is read-only."""
-CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
-_RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
+FCALL_COMMANDS = frozenset({b"FCALL", b"FCALL_RO"})
+_CODE_COMMANDS = frozenset({*EVAL, *FCALL_COMMANDS})
 _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
 # These commands affect only the members of a single key and are often no-ops, which the nodes need not replay. The
 # first call for each command and key is always sent, so that the store checks permissions and removes the key if it has
 # expired.
-_OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
+_OFTEN_NO_OP = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
 # These commands expose the clock or use idle times, so they must not see a time earlier than a client has already seen.
-_TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
+_CLOCK_COMMANDS = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; request less data at a time"
 
 # The first request fetches this many members from the ends of a queue, plus two per script.
 _ENDS_MIN = 6
 # Approximate interval between calls to `Scripts.on_tick`.
-_BUSY_US = 10_000
+_TICK_US = 10_000
 # The effects of a longer batch might arrive too late for its TTLs to be accurate.
 _EFFECTS_US_MAX = 100_000
 
@@ -87,7 +87,7 @@ class Run(Struct, array_like=True, tag=1):
     is_snapshot: bool = False
 
 
-class More(Struct, array_like=True, tag=8):
+class MoreParts(Struct, array_like=True, tag=8):
     """Parts that arrived during a `Run`, at most `after_ms` after it started. An empty list ends the batch."""
 
     parts: list[Part]
@@ -101,7 +101,7 @@ class Check(Struct, array_like=True, tag=2):
     is_library: bool
 
 
-class Question(Struct, array_like=True, tag=3):
+class Query(Struct, array_like=True, tag=3):
     """A request from a sandbox to the gateway.
 
     | `kind` | response |
@@ -162,21 +162,21 @@ class Failed(Struct, array_like=True, tag=7):
 
 Task = Run | Check
 Outcome = Done | Stale | Checked | Failed
-Ask = Callable[[Question], bytes | More]
+SendQuery = Callable[[Query], bytes | MoreParts]
 
 
-class _TooEarly(Exception):
+class _RestartNeeded(Exception):
     """A part that joined late needs the time or the libraries, which predate it and are not validated at commit."""
 
 
-def keys_of(args: Command) -> Sequence[bytes]:
+def declared_keys(args: Command) -> Sequence[bytes]:
     """Return the keys declared by a script or function call. Raises `CommandError`."""
     if len(args) < 3:
         raise wrong_count(args[0].decode(errors="replace"))
     try:
         count = integer(args[2])
     except CommandError:
-        if args[0].upper() in CALL_FUNCTIONS:
+        if args[0].upper() in FCALL_COMMANDS:
             raise CommandError("ERR Bad number of keys provided") from None
         raise
     if count > len(args) - 3:
@@ -186,21 +186,21 @@ def keys_of(args: Command) -> Sequence[bytes]:
     return args[3 : 3 + count]
 
 
-def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> Outcome:
+def execute_task(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, send_query: SendQuery) -> Outcome:
     """Execute a task and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
-            runner = _Runner(task, scripts, hints, mirror, ask)
-            with suppress(_TooEarly):
+            runner = _Runner(task, scripts, hints, mirror, send_query)
+            with suppress(_RestartNeeded):
                 return runner.run()
             mirror.trim()
-            return _Runner(replace(task, parts=runner.parts, may_grow=False), scripts, hints, mirror, ask).run()
+            return _Runner(replace(task, parts=runner.parts, may_grow=False), scripts, hints, mirror, send_query).run()
         if task.is_library:
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
         return Checked(None)
-    except (RequestRefused, CommandError) as refused:
-        return Failed(error(refused.text))
+    except (RequestRefused, CommandError) as failure:
+        return Failed(error(failure.text))
     except TooMuchWork:
         return Failed(error(f"ERR {TooMuchWork.message}"))
     except DecodeError:  # nodes send mirror and member records without decoding them
@@ -211,36 +211,36 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: A
         _log.exception("unexpected error while running a script")
         return Failed(INTERNAL_ERROR)
     finally:
-        scripts.while_busy = None
+        scripts.on_tick = None
         mirror.trim()
 
 
 class _Runner:
-    def __init__(self, task: Run, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> None:
+    def __init__(self, task: Run, scripts: Scripts, hints: Hints, mirror: Mirror, send_query: SendQuery) -> None:
         self._task = task
         self._scripts = scripts
-        scripts.while_busy = self._while_busy
+        scripts.on_tick = self._on_tick
         self._hints = hints
-        self._ask = cast("Callable[[Query], bytes]", ask)
-        self._ask_for_more = cast("Callable[[], MoreParts]", partial(ask, Question("more")))
+        self._send_query = cast("Callable[[Query], bytes]", send_query)
+        self._request_more_parts = cast("Callable[[], MoreParts]", partial(send_query, Query("more")))
         self._mirror = mirror
         self._keys: dict[int, list[bytes]] = {}  # declared keys, by database
         for part in task.parts:
             self._keys.setdefault(part.database, []).extend(part.keys)
         self._ends = _ENDS_MIN + 2 * len(task.parts)
-        self._follows = task.may_follow and self._follow()
-        self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
-        self._copy = Copy(self._fetched, task.root)
+        self._uses_mirror = task.may_follow and self._sync_mirror()
+        self._cache = mirror if self._uses_mirror else RecordCache(self._read_store, task.root)
+        self._copy = Copy(self._cache, task.root)
         self.parts = list(task.parts)
         """The task's initial parts, and any that joined later."""
-        self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
+        self._may_grow = task.may_grow and self._uses_mirror and not _calls_functions(task.parts)
         self._after_ms = 0  # arrival of the last part, relative to the start of the run
         self._effects: bytes | None = None
         self._listings = Listings()
         self._commands: list[tuple[bytes, ...]] = []
         self._sent: set[tuple[int, bytes, bytes]] = set()  # (database, command, key) for `_OFTEN_NO_OP`
         self._selected = 0  # the database selected at the end of `_commands`
-        self._busy_at_us = -1
+        self._work_at_last_tick_us = -1
 
     def run(self) -> Done | Stale:
         """Run the batch. Raises `RequestRefused` or `_RestartNeeded`."""
@@ -249,69 +249,71 @@ class _Runner:
         except Changed:
             return Stale(self._copy.watched)
 
-    def _follow(self) -> bool:
+    def _sync_mirror(self) -> bool:
         """Update the mirror and load the declared keys. Return False if the mirror cannot be used."""
         (database, names), *others = self._keys.items()
         return not others and self._mirror.follow(
-            self._ask_for_mirror, database, list(dict.fromkeys(names)), self._ends
+            self._read_for_mirror, database, list(dict.fromkeys(names)), self._ends
         )
 
     def _run(self) -> Done:
-        task, copy, fetched = self._task, self._copy, self._fetched
+        task, copy, cache = self._task, self._copy, self._cache
         # Send the request even without keys, so that the store can reject an unauthorised client.
-        for database, names in () if self._follows else self._keys.items():
-            fetched.load(database, list(dict.fromkeys(names)), self._ends)
+        for database, names in () if self._uses_mirror else self._keys.items():
+            cache.load(database, list(dict.fromkeys(names)), self._ends)
         # Reload the libraries for every run. Otherwise a delayed or retried call could run code that has been replaced.
-        libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if _calls_functions(task.parts) else []
+        libraries = (
+            unpack_libraries(_check_reply(self._send_query(Query("libraries")))) if _calls_functions(task.parts) else []
+        )
         self._hints.count_run()
-        self._expect(self._begin(may_guess=False), task.parts)
-        while (replies := self._try(libraries)) is None:
+        self._apply_hints(self._reset(may_guess=False), task.parts)
+        while (replies := self._attempt(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
         # A batch that bypasses the mirror may be a retry caused by a wrong guess.
-        self._mirror.note_guesses(were_right=self._follows and not copy.runs)
-        read, commands, listed = copy.watched if copy.runs or not self._effects else (), self._commands, []
+        self._mirror.record_guesses(all_correct=self._uses_mirror and not copy.retries)
+        read, commands, listed = copy.watched if copy.retries or not self._effects else (), self._commands, []
         if self._listings and not task.is_snapshot:
-            listed = self._listings.commands(self._begin(may_guess=False))
+            listed = self._listings.commands(self._reset(may_guess=False))
         # The first request predates any parts that joined later, so it may miss writes that their clients have seen.
-        is_confirmed = fetched.requests == 1 and not (
-            self._has_grown or (self._follows and self._mirror.has_met_expired)
+        is_confirmed = cache.requests == 1 and not (
+            self._has_grown or (self._uses_mirror and self._mirror.has_read_expired)
         )
         commands, watched = ([], ()) if self._effects else (commands, read)
-        done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, listed)
-        if copy.runs:
-            shared = self._begin(may_guess=False)
+        done = Done(replies, commands, watched, cache.now_ms, self._effects, is_confirmed, self._uses_mirror, listed)
+        if copy.retries:
+            shared = self._reset(may_guess=False)
             with suppress(Changed):  # the result is then stale too, which the commit will detect
-                for one in _calls_in(self.parts):
-                    self._hints.learn(one, shared.database(one.database), read)
+                for calls in _group_calls(self.parts):
+                    self._hints.learn(calls, shared.database(calls.database), read)
         return done
 
     @property
     def _has_grown(self) -> bool:
         return len(self.parts) > len(self._task.parts)
 
-    def _expect(self, shared: Shared, parts: list[Part]) -> None:
+    def _apply_hints(self, shared: Shared, parts: list[Part]) -> None:
         """Register the undeclared keys that `parts` are predicted to read."""
-        for one in _calls_in(parts):
-            self._copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
+        for calls in _group_calls(parts):
+            self._copy.expect(calls.database, self._hints.predict(calls, shared.database(calls.database)))
 
-    def _begin(self, *, may_guess: bool) -> Shared:
+    def _reset(self, *, may_guess: bool) -> Shared:
         """Discard the previous attempt and return a fresh view of the fetched records."""
         task, copy = self._task, self._copy
-        copy.begin(may_guess=may_guess)
+        copy.reset(may_guess=may_guess)
         self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
-        shared = Shared(copy, task.root, self._fetched.now_ms, self._fetched.now_ms, task.seed, writes=True)
-        shared.leapt_ms = self._fetched.leapt_ms
+        shared = Shared(copy, task.root, self._cache.now_ms, self._cache.now_ms, task.seed, writes=True)
+        shared.leapt_ms = self._cache.leapt_ms
         shared.lives_from_ms += self._after_ms
         return shared
 
-    def _try(self, libraries: list[Library]) -> list[bytes] | None:
+    def _attempt(self, libraries: list[Library]) -> list[bytes] | None:
         """Run all parts and return their replies, or None after a wrong guess."""
         try:
             try:
-                shared = self._begin(may_guess=True)
+                shared = self._reset(may_guess=True)
                 replies = self._run_parts(shared, libraries)
-                self._effects = self._effects_of(shared) if self._follows and self._commands else None
-            except (WrongGuess, Changed, _TooEarly):
+                self._effects = self._pack_effects(shared) if self._uses_mirror and self._commands else None
+            except (WrongGuess, Changed, _RestartNeeded):
                 raise
             except Exception:
                 self._copy.check_guesses()  # a wrong guess can cause arbitrary errors
@@ -322,7 +324,7 @@ class _Runner:
             return None
         return replies
 
-    def _effects_of(self, shared: Shared) -> bytes | None:
+    def _pack_effects(self, shared: Shared) -> bytes | None:
         """Return the packed effects of the commands, or None if the store has to run them."""
         copy, mirror = self._copy, self._mirror
         is_large = (
@@ -333,40 +335,40 @@ class _Runner:
         shared.is_time_sure = True
         shared.prolong(mirror.late_ms or 0)
         shared.save()
-        return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
+        return None if copy.has_new_table else mirror.effects(copy.read_set(), copy.changes)
 
-    def _while_busy(self) -> None:
+    def _on_tick(self) -> None:
         """Count time spent without calling a command as work, in case a wrong guess has caused an infinite loop."""
         work = self._copy.work
-        if work.done_us == self._busy_at_us:
-            work.spend(_BUSY_US)
+        if work.done_us == self._work_at_last_tick_us:
+            work.spend(_TICK_US)
             self._copy.check_old_guesses()
-        self._busy_at_us = work.done_us
+        self._work_at_last_tick_us = work.done_us
 
     def _all_parts(self, shared: Shared) -> Iterator[Part]:
         """Yield the current parts, then any that arrive while they run."""
         yield from self.parts
-        while self._may_grow and (more := self._ask_for_more()).parts:
+        while self._may_grow and (more := self._request_more_parts()).parts:
             self.parts += more.parts
             self._after_ms, shared.lives_from_ms = more.after_ms, shared.now_ms + more.after_ms
             if _calls_functions(more.parts):
-                raise _TooEarly
+                raise _RestartNeeded
             for part in more.parts:
                 self._copy.expect(part.database, part.keys)
-            self._expect(shared, more.parts)
+            self._apply_hints(shared, more.parts)
             yield from more.parts
         self._may_grow = False
 
     def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
-        all_replies, room_bytes = [], REPLY_BYTES_MAX
+        all_replies, budget_bytes = [], REPLY_BYTES_MAX
         for part in self._all_parts(shared):
             shared.selected = shared.database(part.database)
             replies = []
             for command in part.commands:
                 reply = self._run_command(shared, libraries, command)
                 try:
-                    replies.append(encode_all([reply], part.protocol, room_bytes))
-                    room_bytes -= len(replies[-1])
+                    replies.append(encode_all([reply], part.protocol, budget_bytes))
+                    budget_bytes -= len(replies[-1])
                 except ReplyTooLarge:
                     if len(self.parts) > 1:
                         raise RequestRefused(_TOO_LARGE) from None  # the reply may fit if the part runs alone
@@ -379,93 +381,93 @@ class _Runner:
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
             return CommandError(NO_SCRIPT)
-        if name not in EVAL and name not in CALL_FUNCTIONS:
+        if name not in EVAL and name not in FCALL_COMMANDS:
             return call(command)
         try:
-            found = None if name in EVAL else find_function(libraries, command[1])
-            keys = keys_of(command)
+            resolved = None if name in EVAL else find_function(libraries, command[1])
+            keys = declared_keys(command)
             args = command[3 + len(keys) :]
             if len(args) >= LOOP_MIN:
                 self._copy.loops.note(args)
-            if found is None:
+            if resolved is None:
                 return self._scripts.run(command[1], keys, args, call, EVAL[name])
-            (library, function), is_read_only = found, name == b"FCALL_RO"
+            (library, function), is_read_only = resolved, name == b"FCALL_RO"
             return self._scripts.run_function(library.code, function, keys, args, call, is_read_only)
-        except CommandError as wrong:
-            return wrong
+        except CommandError as failure:
+            return failure
         finally:
             shared.selected = selected
 
     def _call(self, shared: Shared, args: Command) -> Reply:
         """Run a command on the copy and, if it writes, record it for the commit."""
         self._copy.check_old_guesses()
-        name, number = args[0].upper(), shared.selected.number
+        name, database = args[0].upper(), shared.selected.number
         writes = name in _WRITES
         if writes:
             shared.rewind_random()  # the store skips reads, so SPOP would otherwise pick another member there
-        if name in _TELL_TIME:
+        if name in _CLOCK_COMMANDS:
             if self._has_grown:
-                raise _TooEarly
+                raise _RestartNeeded
             self._may_grow = False
-        if name in _OFTEN_IDLE and len(args) > 1 and (number, name, args[1]) in self._sent:
+        if name in _OFTEN_NO_OP and len(args) > 1 and (database, name, args[1]) in self._sent:
             reply, writes = _run_and_compare(shared, args)
-        elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
+        elif name not in WITH_CURSOR or len(args) <= (cursor_index := WITH_CURSOR[name]):
             reply = run_one(shared, args)
-        elif cursor := self._ask(Question("name", [args[place]])):
-            args = [*args[:place], cursor, *args[place + 1 :]]
+        elif cursor := self._send_query(Query("name", [args[cursor_index]])):
+            args = [*args[:cursor_index], cursor, *args[cursor_index + 1 :]]
             reply = run_one(shared, args)
         else:
             reply = CommandError(UNKNOWN_CURSOR)
         if name in LISTING and not isinstance(reply, CommandError):
-            self._listings.note(number, args, reply)
+            self._listings.note(database, args, reply)
         if name in WITH_CURSOR and isinstance(reply, list):
-            reply[0] = self._ask(Question("number", [reply[0]]))
+            reply[0] = self._send_query(Query("number", [reply[0]]))
         if isinstance(reply, (list, tuple, dict)):
-            found = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
-            if len(found) >= LOOP_MIN:
-                self._copy.loops.note(found)
+            items = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
+            if len(items) >= LOOP_MIN:
+                self._copy.loops.note(items)
         if writes and not isinstance(reply, CommandError):
-            if self._selected != number:
-                self._selected = number
-                self._commands.append((b"SELECT", b"%d" % number))
+            if self._selected != database:
+                self._selected = database
+                self._commands.append((b"SELECT", b"%d" % database))
             self._commands.append(tuple(args))
-            if name in _OFTEN_IDLE:
-                self._sent.add((number, name, args[1]))
+            if name in _OFTEN_NO_OP:
+                self._sent.add((database, name, args[1]))
         return reply
 
-    def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
+    def _read_store(self, database: int, commands: list[Command]) -> list[Any]:
         """Run read-only commands on the store. Implements `ReadStore` in `copy.py`."""
-        return _replies(self._ask(Question("store", database=database, commands=commands)), len(commands))
+        return _parse_replies(self._send_query(Query("store", database=database, commands=commands)), len(commands))
 
-    def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
+    def _read_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
         """Read from the store on behalf of the mirror. The first command may be `AT`."""
-        is_past = commands[0][0] == AT
-        reply = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
-        self._mirror.replies_bytes += len(reply)
-        return _replies(reply, len(commands) - is_past)
+        is_historical = commands[0][0] == AT
+        reply = self._send_query(Query("store", [], database, commands, self._mirror.now_ms if is_historical else 0))
+        self._mirror.received_bytes += len(reply)
+        return _parse_replies(reply, len(commands) - is_historical)
 
 
-def _calls_in(parts: list[Part]) -> list[Calls]:
-    calls: dict[tuple[int, int], Calls] = {}
+def _group_calls(parts: list[Part]) -> list[ScriptCalls]:
+    calls: dict[tuple[int, int], ScriptCalls] = {}
     for part in parts:
-        if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
-            place = hash(part.commands[0][1]), part.database
-            calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
+        if len(part.commands) == 1 and part.commands[0][0].upper() in _CODE_COMMANDS:
+            group = hash(part.commands[0][1]), part.database
+            calls.setdefault(group, ScriptCalls(*group, [])).keys.append(part.keys)
     return list(calls.values())
 
 
 def _calls_functions(parts: list[Part]) -> bool:
-    return any(command[0].upper() in CALL_FUNCTIONS for part in parts for command in part.commands)
+    return any(command[0].upper() in FCALL_COMMANDS for part in parts for command in part.commands)
 
 
-def _replies(reply: bytes, count: int) -> list[Any]:
+def _parse_replies(reply: bytes, count: int) -> list[Any]:
     """Parse `count` replies from a block's reply. Raises `TooLarge`, `Denied` or `RequestRefused`."""
     if reply == block_replies.TOO_LARGE:
         raise TooLarge
     if reply[:1].isalpha():
-        raise Denied(decoded(rejection_reply(reply)[1:].rstrip()))
+        raise Denied(to_str(rejection_reply(reply)[1:].rstrip()))
     reader = hiredis.Reader()
-    reader.feed(_unless_error(reply))
+    reader.feed(_check_reply(reply))
     return [reader.gets() for _ in range(count)]
 
 
@@ -487,8 +489,8 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
     return reply, has_changed
 
 
-def _unless_error(reply: bytes) -> bytes:
+def _check_reply(reply: bytes) -> bytes:
     """Return the reply unchanged, or raise `RequestRefused` if it is an error."""
     if reply[:1] == b"-":
-        raise RequestRefused(decoded(reply[1:].rstrip()))
+        raise RequestRefused(to_str(reply[1:].rstrip()))
     return reply

@@ -31,7 +31,7 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import EVAL, Failed, More, Outcome, Question, Run, Task, carry_out
+from kvstore.redis.gateway.scripts.runs import EVAL, Failed, MoreParts, Outcome, Query, Run, Task, execute_task
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 
@@ -43,41 +43,41 @@ _MESSAGE_BYTES_MAX = REPLY_BYTES_MAX + 16 * 1024 * 1024
 # Large enough to read most messages without pausing the transport.
 _BUFFER_BYTES = 1024 * 1024
 # Startup normally takes half a second, but can be much slower on an overloaded machine.
-_START_S = 60.0
+_START_TIMEOUT_S = 60.0
 # CPU limit per task, which makes the OS terminate a runaway sandbox if the gateway has died.
-_ORPHAN_S = 10.0
+_CPU_LIMIT_S = 10.0
 _IDLE_S = 60.0
-TOGETHER_S = 1.5
+BATCH_TIMEOUT_S = 1.5
 """The time limit for a batch. If the batch is killed, each script still has time to run alone."""
 # Size of a sandbox's script cache. Applications have a few dozen scripts, and a large one is 50 kB.
 _TEXTS_BYTES_MAX = 8 * 1024 * 1024
 _TEXT_OVERHEAD_BYTES = 128
 # Garbage collection thresholds, which shift most collections to the idle time between tasks.
-_GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
-_TOO_LONG = error(
+_GC_IDLE_THRESHOLD, _GC_BUSY_THRESHOLD = 700, 20_000
+_TIMED_OUT = error(
     "ERR the script or command ran for too long and was stopped; nothing was changed. Split it into smaller steps"
 )
 _CRASHED = error(
     "ERR the script or command needed too much memory or crashed; nothing was changed. Split it into smaller steps"
 )
 
-AskGateway = Callable[[Question], Awaitable[bytes | More]]
-_Work = TypeVar("_Work", bound=Task | More)
+QueryHandler = Callable[[Query], Awaitable[bytes | MoreParts]]
+_Work = TypeVar("_Work", bound=Task | MoreParts)
 
 
-class _Order(Struct, array_like=True):
+class _TaskMessage(Struct, array_like=True):
     """A task as sent to a sandbox, with each script replaced by its index in the sandbox's script cache.
 
     The sandbox truncates its cache to `kept` entries, then appends `texts`.
     """
 
-    task: Task | More
+    task: Task | MoreParts
     kept: int
     texts: list[bytes]
 
 
-_decode_order = msgpack.Decoder(_Order).decode
-_decode_report: Callable[[bytes | bytearray], Outcome | Question] = msgpack.Decoder(Outcome | Question).decode
+_decode_task = msgpack.Decoder(_TaskMessage).decode
+_decode_report: Callable[[bytes | bytearray], Outcome | Query] = msgpack.Decoder(Outcome | Query).decode
 
 
 class Sandbox(Protocol):
@@ -88,7 +88,7 @@ class Sandbox(Protocol):
     async def start(self) -> None:
         """Wait until the sandbox is ready. Raises `OSError`."""
 
-    async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
+    async def run(self, task: Task, send_query: QueryHandler, limit_s: float) -> Outcome:
         """Run a task. Time spent in `send_query` does not count towards `limit_s`.
 
         If more parts join, the remaining time is capped at `BATCH_TIMEOUT_S`.
@@ -105,13 +105,13 @@ class SandboxProcess:
         """Spawn the process. Raises `OSError`."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
-        self._socket, theirs = socket.socketpair()
-        with theirs:
+        self._socket, child_socket = socket.socketpair()
+        with child_socket:
             try:
                 # Use a new session so that Ctrl-C reaches only the gateway.
                 self._process = subprocess.Popen(  # noqa: S603  # our own program
                     [sys.executable, "-P", "-m", __name__],
-                    stdin=theirs.fileno(),
+                    stdin=child_socket.fileno(),
                     env=environment,
                     start_new_session=True,
                 )
@@ -120,35 +120,35 @@ class SandboxProcess:
                 raise
         self.is_open = True
         self._writer: asyncio.StreamWriter | None = None
-        self._numbers: dict[bytes, bytes] = {}  # source -> index in the sandbox's cache
+        self._script_indexes: dict[bytes, bytes] = {}  # source -> index in the sandbox's cache
         self._texts_bytes = 0
 
     async def start(self) -> None:
         self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
-        await self._receive(_START_S)
+        await self._receive(_START_TIMEOUT_S)
 
-    async def run(self, task: Task, ask: AskGateway, limit_s: float) -> Outcome:
+    async def run(self, task: Task, send_query: QueryHandler, limit_s: float) -> Outcome:
         assert self._writer is not None, "the sandbox has not been started"
-        message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
+        message, now = msgpack.encode(self._build_message(task)), asyncio.get_running_loop().time
         while self.is_open and limit_s > 0:
-            began = now()
+            started_at = now()
             try:
-                self._writer.write(_framed(message))
+                self._writer.write(_frame(message))
                 report = _decode_report(await self._receive(limit_s))
             except TimeoutError:
                 break
             except (OSError, DecodeError):
                 self.close()
                 return Failed(_CRASHED)
-            if not isinstance(report, Question):
+            if not isinstance(report, Query):
                 return report
-            limit_s -= now() - began
-            found = await ask(report)
-            if isinstance(found, More) and found.parts:
-                limit_s = min(limit_s, TOGETHER_S)
-            message = msgpack.encode(self._order(found)) if isinstance(found, More) else found
+            limit_s -= now() - started_at
+            response = await send_query(report)
+            if isinstance(response, MoreParts) and response.parts:
+                limit_s = min(limit_s, BATCH_TIMEOUT_S)
+            message = msgpack.encode(self._build_message(response)) if isinstance(response, MoreParts) else response
         self.close()
-        return Failed(_TOO_LONG, is_late=True)
+        return Failed(_TIMED_OUT, is_late=True)
 
     def close(self) -> None:
         self.is_open = False
@@ -159,21 +159,21 @@ class SandboxProcess:
         else:
             self._writer.transport.abort()
 
-    def _order(self, task: Task | More) -> _Order:
-        numbers, texts = self._numbers, list[bytes]()
+    def _build_message(self, task: Task | MoreParts) -> _TaskMessage:
+        indexes, texts = self._script_indexes, list[bytes]()
         if self._texts_bytes > _TEXTS_BYTES_MAX:
-            numbers.clear()
+            indexes.clear()
             self._texts_bytes = 0
 
-        def number_of(text: bytes) -> bytes:
-            if text not in numbers:
-                numbers[text] = b"%d" % len(numbers)
+        def intern_script(text: bytes) -> bytes:
+            if text not in indexes:
+                indexes[text] = b"%d" % len(indexes)
                 texts.append(text)
                 self._texts_bytes += len(text) + _TEXT_OVERHEAD_BYTES
-            return numbers[text]
+            return indexes[text]
 
-        kept = len(numbers)
-        return _Order(_with_scripts(task, number_of), kept, texts)
+        cached_count = len(indexes)
+        return _TaskMessage(_map_scripts(task, intern_script), cached_count, texts)
 
     async def _receive(self, limit_s: float) -> bytes:
         """Return the next message. Raises `TimeoutError` after `limit_s`, or another `OSError` on failure."""
@@ -190,30 +190,30 @@ class SandboxProcess:
 class Sandboxes:
     """The gateway's pool of sandboxes."""
 
-    def __init__(self, make: Callable[[], Sandbox] = SandboxProcess, most: int = SANDBOXES_MAX) -> None:
-        self._make = make
-        self._most = most
+    def __init__(self, factory: Callable[[], Sandbox] = SandboxProcess, max_size: int = SANDBOXES_MAX) -> None:
+        self._factory = factory
+        self._max_size = max_size
         self._usage = Usage()
         self._idle: list[tuple[Sandbox, float]] = []  # (sandbox, idle since), newest last
         self._busy: set[Sandbox] = set()
         self._waiting: list[tuple[Caller, asyncio.Future[None]]] = []
 
     @asynccontextmanager
-    async def lent(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
+    async def acquire(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
         """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before the deadline `until`."""
         loop = asyncio.get_running_loop()
-        intent: asyncio.Future[None] = loop.create_future()
-        self._waiting.append((caller, intent))
-        self._hand_out()
+        permit: asyncio.Future[None] = loop.create_future()
+        self._waiting.append((caller, permit))
+        self._grant_permits()
         sandbox = None
         try:
-            if not intent.done():
-                await asyncio.wait([intent], timeout=until - loop.time())
-            if not intent.done():
+            if not permit.done():
+                await asyncio.wait([permit], timeout=until - loop.time())
+            if not permit.done():
                 raise GatewayBusy("the gateway is busy with other scripts; shorten them, or start more gateways")
             try:
                 is_new = not self._idle
-                sandbox = self._make() if is_new else self._idle.pop()[0]
+                sandbox = self._factory() if is_new else self._idle.pop()[0]
                 self._busy.add(sandbox)
                 if is_new:
                     await sandbox.start()
@@ -227,18 +227,18 @@ class Sandboxes:
             if sandbox in self._busy:  # it may be in the middle of a task
                 self._busy.remove(sandbox)
                 sandbox.close()
-            if intent.done():
+            if permit.done():
                 self._usage.add(caller, -1)
-                self._hand_out()
+                self._grant_permits()
             else:
-                self._waiting.remove((caller, intent))
+                self._waiting.remove((caller, permit))
 
-    def _hand_out(self) -> None:
-        for caller, intent in tuple(self._waiting):
-            if self._usage.allows(self._most, caller):
-                self._waiting.remove((caller, intent))
+    def _grant_permits(self) -> None:
+        for caller, permit in tuple(self._waiting):
+            if self._usage.allows(self._max_size, caller):
+                self._waiting.remove((caller, permit))
                 self._usage.add(caller)
-                intent.set_result(None)
+                permit.set_result(None)
 
     def trim(self) -> None:
         """Close sandboxes that have been idle for `_IDLE_S`, always keeping one."""
@@ -251,57 +251,57 @@ class Sandboxes:
         self._idle.clear()
 
 
-def _with_scripts(task: _Work, change: Callable[[bytes], bytes]) -> _Work:
+def _map_scripts(task: _Work, transform: Callable[[bytes], bytes]) -> _Work:
     """Return the task with `transform` applied to each script."""
 
-    def changed(command: Command) -> Command:
+    def map_command(command: Command) -> Command:
         is_script = len(command) > 1 and command[0].upper() in EVAL
-        return [command[0], change(command[1]), *command[2:]] if is_script else command
+        return [command[0], transform(command[1]), *command[2:]] if is_script else command
 
-    if not isinstance(task, (Run, More)):
+    if not isinstance(task, (Run, MoreParts)):
         return task
-    parts = [structs.replace(part, commands=list(map(changed, part.commands))) for part in task.parts]
+    parts = [structs.replace(part, commands=list(map(map_command, part.commands))) for part in task.parts]
     return structs.replace(task, parts=parts)
 
 
-def _framed(message: bytes) -> bytes:
+def _frame(message: bytes) -> bytes:
     return len(message).to_bytes(4, "big") + message
 
 
 # --- subprocess side --------------------------------------------------------------------------------------------------
 
 
-def _send(to: socket.socket, message: bytes) -> None:
-    to.sendall(_framed(message))
+def _send(sock: socket.socket, message: bytes) -> None:
+    sock.sendall(_frame(message))
 
 
-def _receive(source: socket.socket) -> bytearray:
+def _receive(sock: socket.socket) -> bytearray:
     """Return the next message. Raises `OSError`."""
-    return _read(source, int.from_bytes(_read(source, 4), "big"))
+    return _read_exactly(sock, int.from_bytes(_read_exactly(sock, 4), "big"))
 
 
-def _read(source: socket.socket, size_bytes: int) -> bytearray:
+def _read_exactly(sock: socket.socket, size_bytes: int) -> bytearray:
     data = bytearray(size_bytes)
-    missing = memoryview(data)
-    while missing:
-        count = source.recv_into(missing)
+    unfilled = memoryview(data)
+    while unfilled:
+        count = sock.recv_into(unfilled)
         if not count:
             raise ConnectionError("the gateway closed the connection")
-        missing = missing[count:]
+        unfilled = unfilled[count:]
     return data
 
 
-def _receive_order(gateway: socket.socket, texts: list[bytes]) -> Task | More:
+def _receive_task(gateway: socket.socket, texts: list[bytes]) -> Task | MoreParts:
     """Receive the next task and restore its script sources. Raises `OSError`."""
-    order = _decode_order(_receive(gateway))
-    texts[order.kept :] = order.texts
-    return _with_scripts(order.task, lambda number: texts[int(number)])
+    message = _decode_task(_receive(gateway))
+    texts[message.kept :] = message.texts
+    return _map_scripts(message.task, lambda index: texts[int(index)])
 
 
-def _ask(gateway: socket.socket, texts: list[bytes], question: Question) -> bytes | More:
+def _send_query(gateway: socket.socket, texts: list[bytes], query: Query) -> bytes | MoreParts:
     try:
-        _send(gateway, msgpack.encode(question))
-        return cast(More, _receive_order(gateway, texts)) if question.kind == "more" else bytes(_receive(gateway))
+        _send(gateway, msgpack.encode(query))
+        return cast(MoreParts, _receive_task(gateway, texts)) if query.kind == "more" else bytes(_receive(gateway))
     except OSError:
         sys.exit()  # the gateway has exited
 
@@ -309,22 +309,25 @@ def _ask(gateway: socket.socket, texts: list[bytes], question: Question) -> byte
 def _serve() -> None:
     """Run tasks received on standard input until the gateway exits."""
     if sys.platform == "linux":  # other systems do not enforce this limit
-        hard = resource.getrlimit(resource.RLIMIT_AS)[1]
-        most = _MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, _MEMORY_BYTES_MAX)
-        resource.setrlimit(resource.RLIMIT_AS, (most, most))
+        hard_limit = resource.getrlimit(resource.RLIMIT_AS)[1]
+        limit = _MEMORY_BYTES_MAX if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MEMORY_BYTES_MAX)
+        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     scripts, hints, mirror = Scripts(), Hints(), Mirror()
     texts: list[bytes] = []
     gc.freeze()  # exclude the imported modules from future collections
-    gc.set_threshold(_GARBAGE_IN_TASK_MAX)
+    gc.set_threshold(_GC_BUSY_THRESHOLD)
     with socket.socket(fileno=0) as gateway:
         try:
             _send(gateway, b"")
             while True:
-                task = cast(Task, _receive_order(gateway, texts))
-                signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
-                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, mirror, partial(_ask, gateway, texts))))
-                if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
+                task = cast(Task, _receive_task(gateway, texts))
+                signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S)
+                _send(
+                    gateway,
+                    msgpack.encode(execute_task(task, scripts, hints, mirror, partial(_send_query, gateway, texts))),
+                )
+                if gc.get_count()[0] > _GC_IDLE_THRESHOLD or any(gc.get_count()[1:]):
                     gc.collect()
         except (OSError, MemoryError):
             return  # the gateway has either exited or will report the crash

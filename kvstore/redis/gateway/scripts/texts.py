@@ -16,90 +16,90 @@ from cachetools import LRUCache
 
 from kvstore.client.client import Client
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.runs import CALL_FUNCTIONS
+from kvstore.redis.gateway.scripts.runs import FCALL_COMMANDS
 
 # Applications typically have a few dozen scripts of about a kilobyte each.
-_REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 64 * 1024 * 1024
+_CACHED_MAX, _CACHED_BYTES_MAX = 10_000, 64 * 1024 * 1024
 # Even read-only clients may load scripts, so without a limit they could fill the store.
 _STORED_MAX = 1_000
-BY_SHA = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
-_RUN_SCRIPTS = frozenset({b"EVAL", b"EVAL_RO", *BY_SHA})
-RUN_LUA = _RUN_SCRIPTS | CALL_FUNCTIONS
+EVALSHA_TO_EVAL = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
+_SCRIPT_COMMANDS = frozenset({b"EVAL", b"EVAL_RO", *EVALSHA_TO_EVAL})
+LUA_COMMANDS = _SCRIPT_COMMANDS | FCALL_COMMANDS
 
 
-class Texts:
+class ScriptCache:
     """An LRU cache of script sources, backed by the store."""
 
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client
         self._prefix = root + b"*scripts/"
-        least_bytes = _REMEMBERED_BYTES_MAX // _REMEMBERED_MAX  # so that the size limit also bounds the count
-        self._known: LRUCache[bytes, bytes] = LRUCache(_REMEMBERED_BYTES_MAX, lambda text: max(len(text), least_bytes))
+        min_bytes = _CACHED_BYTES_MAX // _CACHED_MAX  # so that the size limit also bounds the count
+        self._cache: LRUCache[bytes, bytes] = LRUCache(_CACHED_BYTES_MAX, lambda source: max(len(source), min_bytes))
 
     @property
     def count(self) -> int:
-        return len(self._known)
+        return len(self._cache)
 
-    def remember(self, text: bytes) -> bytes:
+    def add(self, source: bytes) -> bytes:
         """Cache a script and return its SHA-1."""
-        sha = _sha_of(text)
-        self._known[sha] = text
+        sha = _sha1_hex(source)
+        self._cache[sha] = source
         return sha
 
-    def known(self, sha: bytes) -> bytes | None:
+    def get_cached(self, sha: bytes) -> bytes | None:
         """Return a script's source if it is cached locally."""
-        return self._known.get(sha.lower())
+        return self._cache.get(sha.lower())
 
-    def with_known_text(self, args: Command) -> Command | None:
+    def resolve_cached(self, args: Command) -> Command | None:
         """Rewrite EVALSHA as EVAL using only the local cache, or return None on a miss. Cache the source of an EVAL."""
         name = args[0].upper()
-        if name in BY_SHA:
-            text = self.known(args[1])
-            return None if text is None else [BY_SHA[name], text, *args[2:]]
-        if name in _RUN_SCRIPTS:
-            self.remember(args[1])
+        if name in EVALSHA_TO_EVAL:
+            source = self.get_cached(args[1])
+            return None if source is None else [EVALSHA_TO_EVAL[name], source, *args[2:]]
+        if name in _SCRIPT_COMMANDS:
+            self.add(args[1])
         return args
 
     async def find(self, sha: bytes) -> bytes | None:
         """Return a script's source from the cache or the store, or None. Raises `KvError`."""
-        if (text := self.known(sha)) is None and len(sha) == 40:
+        if (source := self.get_cached(sha)) is None and len(sha) == 40:
             record = await self._client.get(self._prefix + sha.lower())
-            if record is not None and _sha_of(record.value) == sha.lower():
-                text = record.value
-                self.remember(text)
-        return text
+            if record is not None and _sha1_hex(record.value) == sha.lower():
+                source = record.value
+                self.add(source)
+        return source
 
-    async def load(self, text: bytes) -> bytes:
+    async def load(self, source: bytes) -> bytes:
         """Cache a script, persist it unless too many are stored, and return its SHA-1. Raises `KvError`."""
-        sha = self.remember(text)
+        sha = self.add(source)
         stored = await self._client.range(prefix=self._prefix, count_only=True)
         if stored.count < _STORED_MAX and not stored.more:  # counting stops after 64 MiB
-            await self._client.put(self._prefix + sha, text)
+            await self._client.put(self._prefix + sha, source)
         return sha
 
-    async def forget_all(self, caller: Client) -> None:
+    async def flush(self, caller: Client) -> None:
         """Delete all scripts, using the caller's access key. Raises `KvError`."""
         await caller.delete_prefix(self._prefix)
-        self._known.clear()
+        self._cache.clear()
 
 
-def _sha_of(text: bytes) -> bytes:
-    return sha1(text, usedforsecurity=False).hexdigest().encode()
+def _sha1_hex(source: bytes) -> bytes:
+    return sha1(source, usedforsecurity=False).hexdigest().encode()
 
 
-async def with_texts(texts: Texts, commands: Sequence[Command]) -> list[Command]:
+async def resolve_scripts(cache: ScriptCache, commands: Sequence[Command]) -> list[Command]:
     """Return the commands with each EVALSHA rewritten as EVAL. Raises `KvError`.
 
     A call to an unknown script is left unchanged, and fails with `NOSCRIPT` when it runs.
     """
-    found = []
+    resolved = []
     for args in commands:
-        name = BY_SHA.get(args[0].upper())
+        name = EVALSHA_TO_EVAL.get(args[0].upper())
         if name is not None:
-            text = await texts.find(args[1])
-            found.append(args if text is None else [name, text, *args[2:]])
+            source = await cache.find(args[1])
+            resolved.append(args if source is None else [name, source, *args[2:]])
         else:
-            if args[0].upper() in _RUN_SCRIPTS:
-                texts.remember(args[1])
-            found.append(args)
-    return found
+            if args[0].upper() in _SCRIPT_COMMANDS:
+                cache.add(args[1])
+            resolved.append(args)
+    return resolved

@@ -169,7 +169,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         # Gateways soon leave it to the commit to check what their scripts have guessed.
         (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
         # Also short times to live travel as effects. Late effects are refused only if something else is wrong.
-        (mirror, "_LIFE_MS_MIN", 0),
+        (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_LATE_MS", 5_000),
     ]
     assert fixed.keys() <= {name for _, name, _ in values}, fixed

@@ -48,7 +48,7 @@ async def test_a_stranger_and_a_key_without_rights_run_only_harmless_commands(tm
                 await line.run("GET", "a")
             if right not in (Permission.NONE, Permission.LOGIN):
                 assert str(await line.run(*args)).startswith("NOPERM"), args
-        assert not gateway.backend.texts.count
+        assert not gateway.backend.script_cache.count
 
 
 async def test_a_subcommand_without_a_declaration_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

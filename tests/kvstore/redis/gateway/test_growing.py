@@ -13,8 +13,8 @@ import pytest
 from kvstore.protocol import versions
 from kvstore.redis.gateway.cluster.store import TIMEOUT_S
 from kvstore.redis.gateway.connections import connection
-from kvstore.redis.gateway.scripts.runs import Done, More, Outcome, Part, Question, Run, Task, carry_out
-from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, AskGateway, Sandboxes
+from kvstore.redis.gateway.scripts.runs import Done, MoreParts, Outcome, Part, Query, Run, Task, execute_task
+from kvstore.redis.gateway.scripts.sandbox import BATCH_TIMEOUT_S, QueryHandler, Sandboxes
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
@@ -28,16 +28,16 @@ def grown(store: Store, first: Part, *later: Part, meanwhile: str = "PING") -> D
     """Run a batch. 30 ms after its start, another client runs a command, and then the later parts join one by one."""
     left = list(later)
 
-    def ask(question: Question) -> bytes | More:
+    def ask(question: Query) -> bytes | MoreParts:
         if question.kind != "more":
             return store._ask(question)
         if len(left) == len(later):
             store.now_ms += 30
             store.run(block(meanwhile))
-        return More([left.pop(0)] if left else [], 30)
+        return MoreParts([left.pop(0)] if left else [], 30)
 
     store.requests = 0
-    done = carry_out(Run(ROOT, 1, [first], may_follow=True, may_grow=True), LUA, store.hints, store.mirror, ask)
+    done = execute_task(Run(ROOT, 1, [first], may_follow=True, may_grow=True), LUA, store.hints, store.mirror, ask)
     assert isinstance(done, Done), done
     return done
 
@@ -122,8 +122,8 @@ class World:
         world = self
 
         class Waiting(OwnSandbox):
-            async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
-                async def later(question: Question) -> bytes | More:
+            async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
+                async def later(question: Query) -> bytes | MoreParts:
                     if question.kind == "more" and world._meanwhile:
                         await world._meanwhile.pop(0)()
                         await asyncio.sleep(0)  # what it has sent arrives
@@ -188,7 +188,7 @@ def test_no_script_joins_one_that_would_have_no_time_to_run_again(
     async def usual_time() -> None:
         monkeypatch.setattr(connection, "TIMEOUT_S", TIMEOUT_S)
 
-    monkeypatch.setattr(connection, "TIMEOUT_S", TOGETHER_S)
+    monkeypatch.setattr(connection, "TIMEOUT_S", BATCH_TIMEOUT_S)
     world.then(world.other, COUNT, after=usual_time)
     assert world.replies(COUNT)[0] == [1]
     assert world.batches[0] == 1

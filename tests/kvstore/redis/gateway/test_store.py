@@ -91,7 +91,7 @@ async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
     pipeline = [(b"INCR", b"n")] * 300  # more than a block may have
 
     async def run_next(replies: bytes) -> None:
-        """AskGateway the next request, or refuse it if there are no replies."""
+        """QueryHandler the next request, or refuse it if there are no replies."""
         while not client.sent:
             await asyncio.sleep(0)
         request, _, future = client.sent.pop()
@@ -216,7 +216,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
 
 
 async def respond_to_next(client: SilentClient, reply: bytes) -> None:
-    """AskGateway the next request, or refuse it if `reply` is empty."""
+    """QueryHandler the next request, or refuse it if `reply` is empty."""
     await until(lambda: client.sent)
     future = client.sent.pop()[2]
     if reply:

@@ -13,7 +13,7 @@ import hiredis
 
 from kvstore import Client
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
-from kvstore.redis.gateway.scripts.sandbox import AskGateway
+from kvstore.redis.gateway.scripts.sandbox import QueryHandler
 from tests.support.checkers.history import Entry
 from tests.support.fakes.gateway import OwnGateway, OwnSandbox
 from tests.support.workloads.base import ATTEMPTS
@@ -36,7 +36,7 @@ class _StallingSandbox(OwnSandbox):
         self._chance = chance
         self._share = share
 
-    async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
+    async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
         outcome = await super().run(task, answer, limit_s)
         if self._chance.random() < self._share:
             await asyncio.sleep(self._chance.choice(_STALLS_S))

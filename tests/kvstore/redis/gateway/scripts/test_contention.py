@@ -15,9 +15,9 @@ import pytest
 from kvstore.client.transactions.intents import HOLD_S_MIN, WriteIntent
 from kvstore.protocol import versions
 from kvstore.redis.gateway.scripts import contention
-from kvstore.redis.gateway.scripts.contention import Lines, ScriptRun
+from kvstore.redis.gateway.scripts.contention import RunQueues, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
-from kvstore.redis.gateway.scripts.sandbox import AskGateway, Sandboxes
+from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 from kvstore.redis.storage import table as tables
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
@@ -243,20 +243,20 @@ def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_lon
 def test_turns_are_taken_for_as_long_as_they_are_needed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contention, "_QUIET_S", 0.03)
     own = world.gateway()
-    lines = own.backend.runner_for(own.backend.own)._lines
+    lines = own.backend.runner_for(own.backend.own)._queues
     world.loop("push", own, PUSH)
     world.loop("pop", own, POP)
-    world.cluster.until(lambda: lines._lines)
-    line = lines._lines[0]
+    world.cluster.until(lambda: lines._queues)
+    line = lines._queues[0]
     world.cluster.time.advance(0.1)
-    assert lines._lines == [line]
+    assert lines._queues == [line]
     world.stop("push")
-    world.cluster.until(lambda: not lines._lines, within_s=0.1)
+    world.cluster.until(lambda: not lines._queues, within_s=0.1)
 
 
 def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_long(world: World) -> None:
     class Hanging(OwnSandbox):
-        async def run(self, task: Task, answer: AskGateway, limit_s: float) -> Outcome:
+        async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
             if hangs.is_set():
                 await asyncio.sleep(limit_s)
             return await super().run(task, answer, limit_s)
@@ -297,17 +297,17 @@ def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> 
 
 async def test_two_lines_whose_intents_have_a_key_in_common_become_one() -> None:
     """Producers lose on their counter, and workers on their list. Both declare the queue."""
-    lines = Lines(b"redis/")
+    lines = RunQueues(b"redis/")
     runs = [
         ScriptRun(0, 2, [[b"EVAL", keys[0]]], keys, lambda *_: None, 0.0)
         for keys in ([b"counter", b"queue"], [b"active", b"queue"], [b"other"])
     ]
     for run in runs:
-        lines.note_loss(lines.common, [run], [lines.record(0, run.keys[0])])
-    assert len(set(map(lines.of, runs))) == 3
+        lines.record_conflict(lines.common, [run], [lines.record_key(0, run.keys[0])])
+    assert len(set(map(lines.queue_for, runs))) == 3
     for run in runs:
-        lines.of(run).waiting.append(run)
-        lines.wanted(lines.of(run))
-    producers, workers, others = map(lines.of, runs)
+        lines.queue_for(run).waiting.append(run)
+        lines.plan_intent(lines.queue_for(run))
+    producers, workers, others = map(lines.queue_for, runs)
     assert producers is workers is not others
-    assert set(workers.contested) == {b"redis/0/counter", b"redis/0/active"}
+    assert set(workers.contended) == {b"redis/0/counter", b"redis/0/active"}

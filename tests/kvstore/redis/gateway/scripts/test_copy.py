@@ -10,7 +10,7 @@ from kvstore.protocol.model import ANYBODY, Block, SetAccess
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
+from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
@@ -35,7 +35,7 @@ class Sandbox:
 
     def run(self, *parts: Part, may_follow: bool = False) -> Outcome:
         self.requests = 0
-        return carry_out(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self._ask)
+        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self._ask)
 
     def done(self, *parts: Part) -> Done:
         outcome = self.run(*parts)
@@ -45,7 +45,7 @@ class Sandbox:
     def commit(self, done: Done) -> bytes:
         return self.node.run(Block(0, 3, (*done.listed, *done.commands), done.watched, done.now_ms, 1))[0]
 
-    def _ask(self, question: Question) -> bytes:
+    def _ask(self, question: Query) -> bytes:
         if question.kind != "store":
             return question.args[0]
         if self.requests:
@@ -201,7 +201,7 @@ def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> Non
 @pytest.mark.parametrize("seed", range(2))
 def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_WAITED_FOR", 1)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", 1)
     chance, box = Chance(seed), Sandbox("PING")
 
     def is_compared(command: Sequence[bytes]) -> bool:

@@ -15,7 +15,7 @@ import pytest
 from kvstore import Client
 from kvstore.protocol.errors import OutcomeUnknown, Refused
 from kvstore.redis.gateway.cluster.store import Store
-from kvstore.redis.gateway.scripts.libraries import Function, Library, packed
+from kvstore.redis.gateway.scripts.libraries import Function, Library, pack_libraries
 from kvstore.redis.storage.database import REDIS_ROOT
 from tests.kvstore.redis.real import needs_redis, redis_server
 from tests.support.fakes.gateway import Command, OwnGateway
@@ -91,7 +91,9 @@ async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
     assert replies == [b"lib", None]
 
 
-@pytest.mark.parametrize("value", [b"\xc1", packed([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])])
+@pytest.mark.parametrize(
+    "value", [b"\xc1", pack_libraries([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])]
+)
 async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
     await gateways[0].backend.own.client.put(REDIS_ROOT + b"*functions", value)
     refused, *replies = await ask(gateways[0], CALL, FLUSH, load("return 1"), CALL)

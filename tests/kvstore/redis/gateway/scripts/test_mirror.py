@@ -13,7 +13,7 @@ from kvstore.protocol.model import EFFECTS, Block, Compact, Put, RaiseVersion, R
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
+from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import error
@@ -49,7 +49,7 @@ class Store(Node):
 
     def batch(self, *parts: Part, may_follow: bool = True) -> Outcome:
         self.requests = 0
-        return carry_out(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, self.mirror, self._ask)
+        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, self.mirror, self._ask)
 
     def done(self, text: str, *keys: str) -> Done:
         outcome = self.batch(script(text, *keys))
@@ -71,7 +71,7 @@ class Store(Node):
         assert not found.more
         return [(record.key, record.value, record.mod_revision) for record in found.records]
 
-    def _ask(self, question: Question) -> bytes:
+    def _ask(self, question: Query) -> bytes:
         if question.kind != "store":
             return question.args[0]
         if self.requests:
@@ -191,13 +191,13 @@ def test_a_damaged_record_gives_the_error_of_a_node(damaged: bytes) -> None:
 
 
 def test_names_that_the_store_never_gets_do_not_fill_the_mirror(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._UNTOLD_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._UNCOMMITTED_KEYS_MAX", 20)
     store = Store(f"SADD s {numbers(200)}")
     for number in range(4):
         names = numbers(100, f"'{number}:{{0}}',") + "'last'"
         text = f"call('SADD', 's', {names}) call('SMEMBERS', 's') call('SREM', 's', {names})"
         assert store.commit(store.done(text))
-    assert len(store.mirror.order()) < 400
+    assert len(store.mirror.sorted_keys()) < 400
 
 
 # --- random commands --------------------------------------------------------------------------------------------------
@@ -303,7 +303,7 @@ def test_random_commands_leave_the_same_records_as_on_a_node(
         if kind == "all":  # these commands leave hundreds of records at a time
             monkeypatch.setattr("kvstore.redis.internal.expiry._SWEPT_MAX", 500)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
-        monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_WAITED_FOR", seed)
+        monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", seed)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._TRUSTED_AFTER", seed)
     twins, steps = Twins(kind, seed), length(short=30, long=250)
     for _ in range(steps):

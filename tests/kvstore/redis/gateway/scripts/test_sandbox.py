@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.protocol.errors import Unavailable
-from kvstore.redis.gateway.scripts.runs import Done, Failed, More, Part, Question, Run
+from kvstore.redis.gateway.scripts.runs import Done, Failed, MoreParts, Part, Query, Run
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
@@ -24,7 +24,7 @@ async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.TIMEOUT_S", 10 * PATIENCE_S)
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.runner._ALONE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.runner._SCRIPT_TIMEOUT_S", 10 * PATIENCE_S)
     made: list[SandboxProcess] = []
 
     def make() -> SandboxProcess:
@@ -46,14 +46,14 @@ async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the
     assert [one._process.poll() is not None for one in made] == [True] * len(made)
 
 
-async def time_of_the_store(question: Question) -> bytes:
+async def time_of_the_store(question: Query) -> bytes:
     return b"*1\r\n:1\r\n"
 
 
 async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXTS_BYTES_MAX", 300)
     sandboxes = Sandboxes()
-    async with sandboxes.lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+    async with sandboxes.acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # after the third text, the sandbox forgets all
             parts = [Part(0, 2, [[b"eval", b"return %d" % number, b"0"]], []) for number in numbers]
             done = await sandbox.run(Run(b"redis/", 1, parts), time_of_the_store, PATIENCE_S)
@@ -67,16 +67,16 @@ async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(mon
 
 
 async def test_a_script_that_joins_has_only_the_time_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox.TOGETHER_S", 0.05)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox.BATCH_TIMEOUT_S", 0.05)
     store, asked = Store(), list[str]()
 
-    async def answer(question: Question) -> bytes | More:
+    async def answer(question: Query) -> bytes | MoreParts:
         asked.append(question.kind)
         endless = Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])
-        return More([endless]) if question.kind == "more" else store._ask(question)
+        return MoreParts([endless]) if question.kind == "more" else store._ask(question)
 
     run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_follow=True, may_grow=True)
-    async with Sandboxes().lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+    async with Sandboxes().acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         outcome = await asyncio.wait_for(sandbox.run(run, answer, PATIENCE_S), PATIENCE_S / 4)
     assert isinstance(outcome, Failed)
     assert (outcome.is_late, asked) == (True, ["store", "more"])
@@ -86,9 +86,9 @@ async def test_one_key_cannot_take_all_sandboxes() -> None:
     sandboxes, now = Sandboxes(OwnSandbox), asyncio.get_running_loop().time()
     async with AsyncExitStack() as stack:
         for _ in range(4):
-            await stack.enter_async_context(sandboxes.lent("first", now))
+            await stack.enter_async_context(sandboxes.acquire("first", now))
         with pytest.raises(Unavailable):
-            await stack.enter_async_context(sandboxes.lent("first", now))
-        await stack.enter_async_context(sandboxes.lent("second", now))
-    async with sandboxes.lent("first", now):
+            await stack.enter_async_context(sandboxes.acquire("first", now))
+        await stack.enter_async_context(sandboxes.acquire("second", now))
+    async with sandboxes.acquire("first", now):
         pass
