@@ -1,13 +1,12 @@
-"""Finds the time that the wall clocks of a majority confirm. Pure: the caller passes its clocks' readings in.
+"""Estimates the real time from the wall clocks of a majority. The caller supplies all clock readings.
 
-In a *round*, a node reads its own wall clock, and asks the other voters for theirs. Each of them reads its clock
-between the request and the response. So the node knows a lower and an upper bound for each clock. The result has two
-times: a majority of the clocks is not before `low_ms`, and a majority is not after `high_ms`. If most clocks are right,
-the real time lies between the two. With three responses of three, both are the middle clock. With two of three, they
-are the two clocks.
+In each *round*, a node reads its own wall clock and polls the other voters. A voter reads its clock between the request
+and the reply, which gives a lower and an upper bound for that clock. The result is an interval: a majority of the
+clocks read at least `low_ms`, and a majority read at most `high_ms`. If most clocks are correct, the interval contains
+the real time. With three voters, three readings yield the median, and two readings yield the range between them.
 
-Only the readings of one round count together. Otherwise two clocks that were wrong one after the other would make a
-majority. Between rounds, the monotonic clock carries the result on, so a wall clock that jumps changes nothing.
+Readings from different rounds are never combined, because two clocks that were wrong at different times could then form
+a majority. Between rounds, the estimate advances with the monotonic clock, so it does not follow wall clock jumps.
 """
 
 from __future__ import annotations
@@ -15,29 +14,29 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import NamedTuple
 
-# Clocks that differ by less count as equal. NTP keeps clocks closer than this.
+# Clocks within this tolerance are treated as equal. NTP keeps them closer than this.
 EQUAL_MS = 25
-# A slower response says too little about a clock to call it equal to ours.
+# With a longer round trip, a reading is too imprecise to be treated as equal to ours.
 _PROMPT_MS = 200
-# Bounds widen by this fraction of their age. This is more than a monotonic clock runs fast or slow.
+# Bounds widen by this fraction of their age, which exceeds the drift of any monotonic clock.
 DRIFT = 0.01
-# A result stays for this long if newer ones are less exact. The first response of a round may be that of a wrong clock.
+# How long an estimate is preferred to newer, less precise ones. A round's first reply may come from a faulty clock.
 _KEPT_MS = 2_500
-# An older result does not count. The clocks or the voters may have changed since then.
+# Estimates expire at this age, because the clocks or the voters may have changed.
 _VALID_MS = 5_000
-# Rounds that wait for responses. There is one round a second, and one for each new connection.
+# Maximum number of rounds awaiting replies. A round starts every second, and on every new connection.
 _ROUNDS_MAX = 16
 
 
 class Bounds(NamedTuple):
-    """The real time is between these two, in milliseconds since 1970."""
+    """An interval that contains the real time, in milliseconds since the Unix epoch."""
 
     low_ms: int
     high_ms: int
 
 
 class _Result(NamedTuple):
-    """`low`, `high` and `own` are wall clocks minus the monotonic clock, in milliseconds. `at_ms` is monotonic."""
+    """The result of a round. `at_ms` is monotonic; the other fields are wall clock offsets from it, in milliseconds."""
 
     at_ms: float
     low: float
@@ -46,9 +45,9 @@ class _Result(NamedTuple):
 
 
 class Clocks:
-    """The voters' clocks, as one node knows them. The node keeps `voters` up to date.
+    """One node's view of the voters' clocks.
 
-    `now` is always the monotonic time in seconds.
+    The node keeps `voters` up to date. `now` is always the monotonic time in seconds.
     """
 
     def __init__(self, name: str) -> None:
@@ -58,7 +57,7 @@ class Clocks:
         self._result: _Result | None = None
 
     def begin_round(self, now: float, wall_ms: int) -> int:
-        """Return the id of a new round. It is the monotonic time in microseconds, so a restart does not repeat it."""
+        """Start a round and return its id: the monotonic time in microseconds, so that restarts do not reuse ids."""
         round_id, own = int(now * 1e6), wall_ms - now * 1000
         self._rounds.setdefault(round_id, {self._name: (own, own)})
         if len(self._rounds) > _ROUNDS_MAX:
@@ -66,7 +65,7 @@ class Clocks:
         return round_id
 
     def responded(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
-        """Take a peer's reading of its wall clock."""
+        """Record a peer's wall clock reading, and update the estimate once a majority has replied."""
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:
             return
@@ -102,6 +101,6 @@ class Clocks:
         if high_ms - EQUAL_MS <= wall_ms <= low_ms + EQUAL_MS:
             return Bounds(wall_ms, wall_ms)
         if wall_ms > now_ms + result.own + drift_ms + EQUAL_MS:
-            # This clock has jumped since the round. So may all others have, for example after a pause of their host.
+            # This clock has jumped since the round. The others may have too, for example if their host was suspended.
             high_ms = max(high_ms, wall_ms)
         return Bounds(int(low_ms), int(high_ms) + 1)

@@ -1,4 +1,4 @@
-"""Compares the digests that the replicas compute at the same log entry (`server/scrub.py`). Pure."""
+"""Compares the state digests that replicas compute at the same log index (see `server/scrub.py`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvstore.raft.wire.messages import StateDigest
 
 
 class Digests:
-    """The latest digest of this node and of each peer. `differing` has the peers that disagreed the last time."""
+    """The latest digest of each node. `differing` contains the peers that failed their last comparison."""
 
     def __init__(self) -> None:
         self.own: StateDigest | None = None
@@ -16,7 +16,7 @@ class Digests:
         self.differing: set[str] = set()
 
     def add(self, peer: str | None, digest: StateDigest) -> list[str]:
-        """Record a peer's digest, or with None this node's. Return the peers that have begun to differ."""
+        """Record a digest, our own if `peer` is None, and return the peers that have newly diverged."""
         if peer is None:
             self.own = digest
         else:

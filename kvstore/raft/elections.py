@@ -1,15 +1,15 @@
-"""Decides when a node asks for votes, and whose votes count. Pure: the caller passes the time in.
+"""Election timeouts, pre-votes and vote counting. The caller supplies the time.
 
-The engine's own elections have two faults. It raises its term whenever its deadline passes, so a node that returns from
-a partition deposes a healthy leader (fault 12). And it counts votes without checking who sent them (fault 13). So the
-engine's deadline is held at infinity, and this module decides instead. It has three rules from Ongaro's thesis:
+The engine raises its term whenever its deadline passes, so a node that returns from a partition deposes a healthy
+leader (fault 12). It also counts votes without checking who sent them (fault 13). Its timer is therefore disabled, and
+this module applies three rules from Ongaro's thesis instead:
 
-- Each deadline is random (3.4).
-- A node wins a pre-vote before it raises its term (9.6).
-- A node that hears a living leader grants no vote: leader stickiness (4.2.3).
+- Election timeouts are randomised (3.4).
+- A node must win a pre-vote before it raises its term (9.6).
+- Leader stickiness: a node grants no vote while it hears from a leader (4.2.3).
 
-An election needs the candidate's sync and then the voters'. On slow disks, all nodes would become candidates before the
-first one had asked for a vote, again and again. The timeouts therefore grow with the duration of a sync.
+Timeouts grow with sync latency, because an election needs a sync on the candidate and then one on each voter.
+Otherwise, on slow disks, every node would time out before the first candidate had requested a vote.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Elections:
     """One node's view of elections. All times are monotonic seconds."""
 
     __slots__ = (
-        "_chance", "_granted_term", "_max_s", "_min_s", "_pre_votes", "_started_at", "_vote_term", "_votes",
+        "_rng", "_granted_term", "_max_s", "_min_s", "_pre_votes", "_started_at", "_vote_term", "_votes",
         "deadline", "heard_at", "pre_vote_term", "sync_s", "transfer_term",
     )  # fmt: skip
 
@@ -33,49 +33,46 @@ class Elections:
         self._max_s = max_s
         self._started_at = now
         self.heard_at = -math.inf
-        self.pre_vote_term = 0  # the term that the current pre-vote is for; 0 if there is none
+        self.pre_vote_term = 0  # the term proposed by the current pre-vote, or 0
         self._pre_votes: set[str] = set()
         self._vote_term = 0
         self._votes: set[str] = set()
-        self.transfer_term = (
-            0  # the term of the election that the leader asked this node to start, in a leadership transfer
-        )
+        self.transfer_term = 0  # the term of an election started by a leadership transfer
         self._granted_term = 0
-        self.sync_s = 0.0  # how long this node's syncs take; the node keeps it up to date
+        self.sync_s = 0.0  # this node's sync latency; updated by the node
         self.deadline = 0.0
         self.postpone(now)
 
     def postpone(self, now: float) -> None:
-        """Wait a full timeout, drawn anew, before the next attempt."""
+        """Restart the election timer with a new random timeout."""
         spread_s = self._max_s - self._min_s + 2 * self.sync_s
         self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._chance.random()
 
     def granted_pre_vote(self, next_term: int, now: float) -> None:
-        """Give the candidate time to sync, but only once in a term, so that it cannot delay this node for ever."""
+        """Give the candidate time to sync, but only once per term, so that it cannot delay this node indefinitely."""
         if next_term > self._granted_term:
             self._granted_term, self.deadline = next_term, max(self.deadline, now + 2 * self.sync_s)
 
     def heard_leader(self, now: float) -> None:
-        """Note that the leader of the current term has sent something."""
+        """Record a message from the current term's leader."""
         self.heard_at = now
         self.pre_vote_term = 0
         self.postpone(now)
 
     def lost_leader(self, now: float) -> None:
-        """Note that the connection with the leader broke. Start an election early, because the leader may have died.
+        """Bring the election forward, because a broken connection suggests that the leader has died.
 
-        If only this node lost the connection, the others still hear the leader and grant no pre-vote.
+        If only this node lost the connection, the others still hear from the leader and deny the pre-vote.
         """
         self.heard_at = -math.inf
         self.deadline = min(self.deadline, now + self._min_s * (0.1 + 0.4 * self._chance.random()))
 
     def heard_of_late(self, now: float) -> bool:
-        """Return whether a leader was heard lately. If not, this node may be cut off, and cannot know who leads now."""
+        """Return whether a leader has been in contact within the maximum election timeout."""
         return now - self.heard_at <= self._max_s
 
     def sticks_to_leader(self, now: float) -> bool:
-        """Return whether this node refuses its vote: it heard a leader lately, or has just
-        started and may hear one soon."""
+        """Return whether to deny votes, because a leader was recently in contact or this node has only just started."""
         return now - self.heard_at < self._min_s or now - self._started_at < self._min_s
 
     def begin_pre_vote(self, next_term: int, own_name: str, now: float) -> None:
@@ -84,8 +81,7 @@ class Elections:
         self.postpone(now)
 
     def count_pre_vote(self, next_term: int, voter: str) -> set[str]:
-        """Record a granted pre-vote and return all voters that granted so far. Return an empty
-        set if it is for another term."""
+        """Record a granted pre-vote and return all supporters so far, or an empty set if the term does not match."""
         if next_term != self.pre_vote_term or not self.pre_vote_term:
             return set()
         self._pre_votes.add(voter)
@@ -95,7 +91,7 @@ class Elections:
         self.pre_vote_term = 0
 
     def first_vote(self, term: int, voter: str) -> bool:
-        """Record a vote. Return False if this voter's vote in this term was recorded before."""
+        """Record a vote, and return False if it is a duplicate."""
         if term != self._vote_term:
             self._vote_term = term
             self._votes = set()

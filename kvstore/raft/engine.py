@@ -1,31 +1,31 @@
-"""The consensus engine: pysyncobj 0.3.17, unchanged, with all around it replaced.
+"""An adapter for the consensus engine, an unmodified pysyncobj 0.3.17.
 
-Only this file may import pysyncobj or use its private names.
+Only this module may import pysyncobj or use its private names. A test checks that those names exist. The numbered
+faults that this package cites are listed in docs/develop/raft.md.
 
-The engine elects, replicates and commits. kvstore replaces these parts of it:
+pysyncobj elects leaders, replicates entries and commits them. Everything else is replaced:
 
-- **Transport**: messages that the engine sends come out as dicts through `emit`. Messages of peers go in through
-  `deliver` and `deliver_ack`.
-- **Journal**: our `Wal`.
-- **Clock and randomness**: the clock is the caller's. Random numbers are always 0; the engine would only draw deadlines
-  from them. `pysyncobj.syncobj` finds both as module globals, so each engine runs a private copy of that module. The
-  process's own pysyncobj is not patched, and engines share nothing.
-- **Pickle**: replaced by a codec that refuses. None of our entries is of a type that the engine would decode.
-- **Commands**: the first byte of an entry is its `EntryKind`. The engine does not act on any of these kinds.
-- **Members**: `set_members` tells the engine who they are. The engine never changes them by itself.
-- **Elections**: the engine's own deadline is held at infinity. `tick(campaign=True)` sets it to 0 for one tick.
-- **Dumps and compaction**: the engine never compacts, and its serializer has nothing to send.
-- **Applying**: the node applies entries. The stock engine would tell all peers about each commit at once, and each peer
-  would respond. Under load, the next append brings the same news a moment later. So here a commit only moves the next
-  heartbeat forward (`NOTICE_DELAY_S`).
-- **Lone entries**: a commit needs only a majority. If one entry follows the other closely, and the one before is
-  acknowledged, only the fastest majority gets it at once. The other peers get several entries together, which saves
-  them and the leader most of their messages and syncs. If a fast peer stalls, the others get the entry after
-  `NOTICE_DELAY_S`, and whoever acknowledges first takes its place. This only delays messages, which Raft allows.
-- **Ticks**: a whole tick is costly, so it runs only if it can have an effect. An acknowledgement of entries that are
-  committed already needs none, and neither does a proposal.
+- **Transport**: outgoing messages are passed to `emit` as dicts. Incoming ones enter through `deliver` and
+  `deliver_ack`.
+- **Journal**: backed by `Wal`.
+- **Clock and randomness**: the clock is injected, and random numbers, which pysyncobj uses only for deadlines, are
+  always 0. Both are globals of `pysyncobj.syncobj`, so each engine runs a private copy of that module.
+- **Pickle**: disabled. None of our entries is of a type that pysyncobj would decode.
+- **Commands**: the first byte of an entry is an `EntryKind`, none of which pysyncobj acts on.
+- **Membership**: changes only through `set_members`.
+- **Elections**: start only through `tick(campaign=True)`.
+- **Dumps and compaction**: disabled.
+- **Applying**: the node applies entries itself.
 
-A test fails if the installed version lacks a private name that is used here.
+Three optimisations reduce the cost per entry:
+
+- **Commit notices**: pysyncobj would broadcast every commit immediately, although under load the next append carries
+  the same information. Here a commit only brings the next heartbeat forward (`NOTICE_DELAY_S`).
+- **Deferred appends**: if an entry closely follows an acknowledged one, only the fastest majority receives it
+  immediately. The other peers receive entries in batches, which saves most of their messages and syncs. If a fast peer
+  stalls, the others receive the entry after `NOTICE_DELAY_S`, and the first to acknowledge takes its place. This is
+  safe because Raft tolerates delayed messages.
+- **Ticks**: a full tick is expensive, so it is skipped for proposals and for acknowledgements of committed entries.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ PYSYNCOBJ_VERSION = "0.3.17"
 
 # Larger than our largest entry (1.5 MiB) with its batch, so the engine never splits an entry.
 APPEND_BYTES_MAX = 2 * 1024 * 1024
-# Peers hear of a commit after this time at the latest. It is longer than a client takes to send its next write after a
-# response. A replica's local reads may be this much older, and twice as much if it gets its entries together.
+# Maximum delay before peers are notified of a commit; longer than a client takes to send its next write. It adds this
+# much staleness to a replica's local reads, or twice as much if its appends are deferred.
 NOTICE_DELAY_S = 0.005
 
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
@@ -70,7 +70,7 @@ class PickleRefused(Exception):
 
 
 class _RefusingCodec:
-    """Takes the place of pickle in the engine's module."""
+    """A replacement for the pickle module that always raises."""
 
     @staticmethod
     def loads(_data: object) -> Any:
@@ -82,20 +82,20 @@ class _RefusingCodec:
 
 
 class _Node(str, Node):  # type: ignore[misc]
-    """A node whose id and hash cost no call of Python code. The engine needs each some fifty times for an entry."""
+    """A node whose id and hash are implemented in C, because the engine uses each about 50 times per entry."""
 
     id = property(attrgetter("_id"))
 
 
 class _NoPoller:
-    """The engine polls its sockets once a tick, but here it has no sockets."""
+    """A no-op poller, because the engine has no sockets."""
 
     def poll(self, _timeout: float) -> None:
         return
 
 
 class _Proposed(deque[tuple[bytes, None]]):
-    """Takes the place of the engine's queue of commands, which has a lock for threads. No command has a callback."""
+    """A replacement for the engine's command queue, without its lock or callbacks."""
 
     def get_nowait(self) -> tuple[bytes, None]:
         if not self:
@@ -104,7 +104,7 @@ class _Proposed(deque[tuple[bytes, None]]):
 
 
 class _NoSerializer:
-    """Takes the place of the engine's own snapshots, which kvstore never uses."""
+    """A no-op replacement for the engine's snapshot serialiser."""
 
     def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
         return None
@@ -114,7 +114,7 @@ class _NoSerializer:
 
 
 class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
-    """Gives the engine our log as its journal."""
+    """Adapts `Wal` to the engine's journal interface."""
 
     def __init__(self, wal: Wal, changed: Callable[[], None]) -> None:
         self._wal = wal
@@ -130,10 +130,10 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
         self._members_changed()
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        raise AssertionError("the log removes its own old entries; the engine must not compact it")
+        raise AssertionError("the engine must not compact the log")
 
     def clear(self) -> None:
-        raise AssertionError("only an installed snapshot resets the log, and the engine does not install snapshots")
+        raise AssertionError("the engine must not reset the log")
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         self._wal.set_term(term, votedForNodeId)
@@ -144,7 +144,7 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
         return self._wal.voted_for
 
-    # The commit index is not written. After a restart it is the last index that the state machine applied (fault 5).
+    # The commit index is not persisted. After a restart, it starts at the state machine's applied index (fault 5).
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
         return
 
@@ -156,8 +156,10 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
 
 
 def _journal_of(wal: Wal, members_changed: Callable[[], None]) -> _WalJournal:
-    """Return a journal that reads the entries without a call of Python code. The engine reads some twenty times for
-    each entry. Python looks for these two methods only in the class, so each log gets a class of its own."""
+    """Create a journal whose reads bypass Python code, because the engine reads about 20 times per entry.
+
+    Special methods are looked up on the class, so each log needs its own subclass.
+    """
 
     class ReadJournal(_WalJournal):
         __getitem__ = wal.entries.__getitem__
@@ -182,8 +184,7 @@ class _EmittingTransport(Transport):  # type: ignore[misc]
 
 @functools.cache
 def _compiled_module() -> tuple[ModuleSpec, CodeType]:
-    """Compile `pysyncobj.syncobj` under another name. Done once, because a snapshot install builds an engine and
-    must be quick."""
+    """Compile `pysyncobj.syncobj` under another name. Cached, because every snapshot install builds a new engine."""
     spec = importlib.util.spec_from_file_location("pysyncobj.syncobj_of_kvstore", pysyncobj.syncobj.__file__)
     assert spec is not None
     code = cast(InspectLoader, spec.loader).get_code(spec.name)
@@ -192,18 +193,18 @@ def _compiled_module() -> tuple[ModuleSpec, CodeType]:
 
 
 def _private_copy() -> ModuleType:
-    """Execute the engine's module once more, and return this copy. Its globals can be replaced safely."""
+    """Return a fresh copy of the engine's module, whose globals can safely be replaced."""
     spec, code = _compiled_module()
     module = importlib.util.module_from_spec(spec)
-    exec(code, vars(module))  # noqa: S102  # the installed package pysyncobj, as an import would run it
+    exec(code, vars(module))  # noqa: S102  # equivalent to importing the installed pysyncobj
     return module
 
 
 class Engine:
-    """One node's consensus engine over its log.
+    """One node's consensus engine.
 
-    `tick` and `deliver` call `emit(peer, message)` with the engine's own message dicts. `members_changed()` is called
-    when a configuration entered or left the log.
+    `emit(peer, message)` receives outgoing messages in pysyncobj's dict format. `members_changed()` is called when a
+    configuration may have been added to or removed from the log.
     """
 
     def __init__(
@@ -218,7 +219,7 @@ class Engine:
         emit: Callable[[str, dict[str, Any]], None],
         members_changed: Callable[[], None],
     ) -> None:
-        """`applied_index` is what the state machine has applied. If it is not 0, the log must hold that entry."""
+        """Create the engine. The log must contain the entry at `applied_index`, unless that is 0."""
         if VERSION != PYSYNCOBJ_VERSION:
             raise StartupError(
                 f"pysyncobj {VERSION} is installed, but kvstore needs {PYSYNCOBJ_VERSION}: install that version",
@@ -231,23 +232,23 @@ class Engine:
         self._node = functools.cache(_Node)
         self._proposed = _Proposed()
         self._heartbeat_s = heartbeat_s
-        self._count_at = -math.inf  # when a leader must next count its peers: for a commit, and for its quorum
-        self._notice_at = -math.inf  # the heartbeat that was moved forward last
+        self._count_at = -math.inf  # when a leader must next recompute its commit index and check its quorum
+        self._notice_at = -math.inf  # when the latest commit notice is due
         self._sent_index = 0  # the newest entry that was sent to any peer
-        self._fastest: list[Node] = []  # the voters that have acknowledged it, in this order
+        self._fastest: list[Node] = []  # the voters that have acknowledged it, fastest first
         self._sent_to_all_index = 0
-        self._race_at = -math.inf  # from then on, the next entry goes to all peers, which shows the fastest ones
-        self._skipped: set[Node] = set()  # the peers that were left out of the last appends
+        self._race_at = -math.inf  # when to send an entry to all peers again, to find the fastest
+        self._skipped: set[Node] = set()  # the peers whose appends are currently deferred
         module = _private_copy()
         replaced = {
             "createJournal": lambda _file: _journal_of(wal, members_changed),
             "createPoller": lambda _kind: _NoPoller(),
             "monotonicTime": clock.monotonic,
             "pickle": _RefusingCodec,
-            "random": SimpleNamespace(random=lambda: 0.0),  # the engine draws only deadlines, and all are overwritten
+            "random": SimpleNamespace(random=lambda: 0.0),  # only used for deadlines, which we overwrite
             "PIPE_NOTIFIER_ENABLED": False,  # each engine would leak two descriptors (fault 20)
         }
-        assert replaced.keys() <= vars(module).keys(), "the engine has other names for these"
+        assert replaced.keys() <= vars(module).keys(), "pysyncobj lacks a global that kvstore replaces"
         vars(module).update(replaced)
         conf = SyncObjConf(
             autoTick=False,
@@ -257,10 +258,10 @@ class Engine:
             leaderFallbackTimeout=quorum_timeout_s,
             commandsWaitLeader=False,
             dynamicMembershipChange=False,
-            # The engine draws its own election deadlines from these two. Each is overwritten before it takes effect.
+            # The election deadlines derived from these two are overwritten before they take effect.
             raftMinTimeout=quorum_timeout_s,
             raftMaxTimeout=2 * quorum_timeout_s,
-            connectionTimeout=2 * quorum_timeout_s,  # for its own transport. It refuses less than raftMaxTimeout
+            connectionTimeout=2 * quorum_timeout_s,  # unused, but must be at least raftMaxTimeout
         )
         self._core = core = module.SyncObj(
             self._node(name), [], conf, transport=_EmittingTransport(emit), nodeClass=Node
@@ -276,7 +277,7 @@ class Engine:
         core._SyncObj__raftElectionDeadline = math.inf
 
     def _note_commit(self) -> bool:
-        """Move the next heartbeat forward if the commit index has risen. Returns whether to send appends now: never."""
+        """Schedule a notice if the commit index has advanced. Return False, so that pysyncobj does not send one now."""
         core = self._core
         if core._SyncObj__raftLastApplied < core._SyncObj__raftCommitIndex:
             core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex
@@ -288,7 +289,7 @@ class Engine:
         self._core._SyncObj__newAppendEntriesTime = self._notice_at
 
     def _send_appends(self) -> None:
-        """Send each peer the entries that it lacks, or a heartbeat. A lone entry goes only to the fastest majority."""
+        """Send missing entries or a heartbeat to each peer whose append cannot be deferred."""
         connected: set[Node] = self._core._SyncObj__connectedNodes
         last_index = self.wal.last_index
         self._skipped = self._not_needed() if last_index != self._sent_index else set()
@@ -303,7 +304,7 @@ class Engine:
             self._sent_to_all_index = last_index
 
     def _not_needed(self) -> set[Node]:
-        """Return the peers that may get the new entry later. A peer that is catching up is never among them."""
+        """Return the peers that can receive the new entry later, which excludes any that are catching up."""
         core, now = self._core, self._clock.monotonic()
         connected, next_indexes = core._SyncObj__connectedNodes, core._SyncObj__raftNextIndex
         needed = (len(core._SyncObj__otherNodes) + 1) // 2
@@ -313,7 +314,7 @@ class Engine:
             return set()
         return {node for node in connected.difference(fastest) if next_indexes.get(node, 0) > self._sent_to_all_index}
 
-    # --- the state of the engine --------------------------------------------------------------------------------------
+    # --- engine state -------------------------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -329,7 +330,7 @@ class Engine:
 
     @property
     def leader(self) -> str:
-        """The name of this term's leader as far as the engine knows; empty if it knows none."""
+        """The name of the current term's leader, or "" if unknown."""
         node = self._core._SyncObj__raftLeader
         return node.id if node is not None else ""
 
@@ -348,10 +349,10 @@ class Engine:
     def next_index(self, peer: str) -> int:
         return self._core._SyncObj__raftNextIndex.get(self._node(peer), 0)  # type: ignore[no-any-return]
 
-    # --- input to the engine ------------------------------------------------------------------------------------------
+    # --- engine input -------------------------------------------------------------------------------------------------
 
     def set_members(self, voters: Collection[str], learners: Collection[str]) -> None:
-        """Set the other members. A learner is the engine's 'readonly node': it gets entries, but never counts."""
+        """Set the other members. Learners map to pysyncobj's read-only nodes, which never count towards a quorum."""
         core = self._core
         voting = {self._node(name) for name in voters if name != self.name}
         learning = {self._node(name) for name in learners if name != self.name}
@@ -370,34 +371,33 @@ class Engine:
         self._count_at = self._race_at = -math.inf
 
     def set_connected(self, peer: str, connected: bool) -> None:
-        """Allow or forbid the engine to send to a peer."""
+        """Enable or disable sending to a peer."""
         nodes: set[Node] = self._core._SyncObj__connectedNodes
         (nodes.add if connected else nodes.discard)(self._node(peer))
 
     def heard_from(self, peer: str) -> None:
-        """Note that a peer is alive although it acknowledged nothing, for example while it receives a snapshot."""
+        """Mark a peer as alive without an acknowledgement, for example while it receives a snapshot."""
         self._core._SyncObj__lastResponseTime[self._node(peer)] = self._clock.monotonic()
 
     def forget_acks(self, peer: str) -> None:
-        """Stop counting what a peer has acknowledged. The commit index stays."""
+        """Discard a peer's acknowledgements, without lowering the commit index."""
         self._core._SyncObj__raftMatchIndex[self._node(peer)] = 0
 
     def set_next_index(self, peer: str, index: int) -> None:
-        """Send entries to this peer from `index` on."""
+        """Set the index of the next entry to send to a peer."""
         node = self._node(peer)
         if node in self._core._SyncObj__raftNextIndex:
             self._core._SyncObj__raftNextIndex[node] = index
 
     def deliver(self, peer: str, message: dict[str, Any]) -> None:
-        """Give the engine a message that passed the guard."""
+        """Deliver a message that has passed the guard."""
         self._core._SyncObj__onMessageReceived(self._node(peer), message)
 
     def deliver_ack(self, peer: str, next_index: int, success: bool, is_news: bool = True) -> None:
-        """Give the leader's engine an acknowledgement, or a refusal that says from which index to send again.
+        """Deliver an acknowledgement, or a rejection with the index to resend from.
 
-        An acknowledgement does not move the next index back while entries are in flight. The stock engine lets it, and
-        so sends them again and again (fault 2). Pass `is_news=False` if the peer has not just sent it: then it does not
-        count as a sign of life.
+        An acknowledgement never lowers the next index. pysyncobj allows that, and so keeps resending entries that are
+        in flight (fault 2). Pass `is_fresh=False` for a replayed acknowledgement, which does not prove liveness.
         """
         core, node = self._core, self._node(peer)
         next_indexes, heard = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime
@@ -415,34 +415,33 @@ class Engine:
             self._fastest.append(node)
         may_send = node in core._SyncObj__connectedNodes and node not in self._skipped
         if success and may_send and next_indexes[node] <= self.wal.last_index:
-            # The peer catches up, and gets a part in each iteration. Otherwise the next part would wait for a
-            # heartbeat.
+            # The peer is catching up, so send its next batch without waiting for a heartbeat.
             core._SyncObj__newAppendEntriesTime = -math.inf
 
     def adopt_term(self, term: int) -> None:
-        """Step down and take over a higher term. The engine gets a vote request that cannot win: its log is empty."""
+        """Step down and adopt a higher term, by injecting a vote request that cannot be granted."""
         message = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         self._core._SyncObj__onMessageReceived(self._node(self.name), message)
 
     def tell_commit(self) -> None:
-        """If a peer was not sent the newest entries or commit index yet, send them now. It needs them for a read."""
+        """Send any deferred entries or commit notice now, because a peer needs them to serve a read."""
         if self.is_leader and self._notice_at == self.next_heartbeat:
             self._send_appends()
 
     def queue_proposal(self, entry: bytes) -> None:
-        """Have the next tick append `entry` to the log, if this node still leads then (see `drop_proposals`)."""
+        """Queue `entry` for the next tick, which appends it if this node is still the leader."""
         self._proposed.append((entry, None))
 
     def drop_proposals(self) -> None:
-        """Forget the proposals that the last tick did not append. The engine would send them to a later leader."""
+        """Drop the proposals that the last tick did not append, which pysyncobj would forward to a later leader."""
         self._proposed.clear()
 
     def tick(self, *, campaign: bool = False) -> None:
-        """Let the engine do one step: commit and send. If `campaign`, it starts an election first."""
+        """Advance the commit index and send what is due. With `campaign`, start an election first."""
         core = self._core
         if not (campaign or self._has_work()):
             if self._proposed:
-                core._checkCommandsToApply()  # only the last part of a tick: append them, and send them
+                core._checkCommandsToApply()  # the last phase of a tick, which appends and sends proposals
             return
         self._count_at = self._clock.monotonic() + self._heartbeat_s
         core._SyncObj__raftElectionDeadline = 0 if campaign else math.inf
@@ -455,6 +454,6 @@ class Engine:
         if core._SyncObj__raftState != _LEADER:
             return False
         if not core._SyncObj__otherNodes and self.commit_index < self.wal.last_index:
-            return True  # the only voter waits for no acknowledgement
+            return True  # a sole voter needs no acknowledgements
         now = self._clock.monotonic()
         return now > self._count_at or (now > core._SyncObj__newAppendEntriesTime and not self._proposed)

@@ -1,11 +1,10 @@
-"""Flushes the state machine's memory to disk, one flush at a time, in a thread beside the loop.
+"""Flushes the state machine to disk in a background thread, and compacts the log afterwards.
 
-After a restart, only the entries after the last flush are replayed. So after each flush the log can drop older entries.
-It keeps a tail of them for peers that are a little behind.
+A restart replays only the entries after the last flush, so older ones can be dropped. A tail of them is retained for
+peers that lag slightly.
 
-A flush slows its node down. All nodes apply the same entries, so they would all flush at the same moment, and each
-write would wait for them. To stagger the flushes, the first one of each node comes after a different fraction of the
-usual amount. Later flushes keep this distance.
+Flushing slows a node down. Because all nodes apply the same entries, they would all flush at the same time and delay
+every write. To stagger them, each node's first flush happens at a different fraction of the usual threshold.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.system.env import Environment, Log
 
-# Kept in the log behind the last flush, so that a peer that was unavailable for a moment needs no snapshot.
+# The amount of log that compaction retains, so that a briefly unavailable peer does not need a snapshot.
 LOG_TAIL_BYTES = 64 * 1024 * 1024
 
 
@@ -30,34 +29,34 @@ def remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
 
     def removed(_result: None, error: BaseException | None) -> None:
         if error is not None:
-            log.warning("old files stay until the next start", error=str(error))
+            log.warning("could not remove old log segments; will retry at the next start", error=str(error))
 
     return lambda remove: env.scheduler.run_in_thread(remove, removed)
 
 
 def first_share(config: RaftConfig) -> float:
-    """Return after which fraction of the usual amount this node flushes first: 1/3, 2/3 or 1 in a cluster of three."""
+    """Return the fraction of the threshold at which this node first flushes: 1/3, 2/3 or 1 in a cluster of three."""
     names = sorted({config.name, *(member.name for member in config.members)})
     return (names.index(config.name) + 1) / len(names)
 
 
 class StateFlush:
-    """The flushes of one node.
+    """Runs a node's state flushes, one at a time.
 
-    `lowest_needed(index)` returns the lowest log index to keep after a flush at `index`, for peers that catch up. If
-    that is below `index`, it is asked again at each step. So the log becomes short again, even if no flush follows.
-    `failed(error)` is called on the loop if a flush fails.
+    `lowest_needed(index)` returns the lowest log index that lagging peers need after a flush at `index`. While that is
+    below `index`, every step polls it, so that the log shrinks even if no further flush happens. `on_error(error)` is
+    called on the loop if a flush fails.
     """
 
     __slots__ = (
         "_done",
-        "_drops_more",
+        "_has_more_to_drop",
         "_env",
-        "_failed",
+        "_on_error",
         "_first_share",
-        "_kept_below",
+        "_compact_to",
         "_lowest_needed",
-        "_saved",
+        "_saved_members",
         "_share",
         "_wal",
         "began_at",
@@ -81,14 +80,14 @@ class StateFlush:
         self._lowest_needed = lowest_needed
         self._failed = failed
         self._done: asyncio.Event | None = None
-        self._kept_below = 0  # the index of the last flush, if entries below it are still to be dropped
-        self._drops_more = False  # the log has dropped only a part of what nobody needs
+        self._kept_below = 0  # the last flushed index, while entries below it remain to be dropped
+        self._drops_more = False  # the last compaction stopped at its batch limit
         self.running = False
-        self.began_at = math.inf  # of the running flush, in monotonic seconds
-        self.is_wanted = False  # set it to get a flush before the usual amount is reached
+        self.began_at = math.inf  # when the running flush started, in monotonic seconds
+        self.is_wanted = False  # set to flush before the threshold is reached
 
     def step(self, machine: StateMachine) -> None:
-        """Start a flush if one is due. Drop the entries that were kept for peers that no longer need them."""
+        """Start a flush if one is due, and drop retained entries that peers no longer need."""
         if self._kept_below:
             needed = self._lowest_needed(self._kept_below)
             if self._drops_more or needed == self._kept_below:
@@ -96,7 +95,7 @@ class StateFlush:
                 if needed == self._kept_below and not self._drops_more:
                     self._kept_below = 0
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
-            self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
+            self._share = self._first_share if self.is_wanted else 1.0  # stagger again after a requested flush
             self.is_wanted = False
             self.running, self.began_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
@@ -120,7 +119,7 @@ class StateFlush:
             self._kept_below = index if needed < index or self._drops_more else 0
 
     async def finish(self) -> None:
-        """Wait until no flush runs. Nobody is told how it ended."""
+        """Wait for a running flush, and discard its outcome."""
         if self.running:
             self._done = asyncio.Event()
             await self._done.wait()

@@ -1,25 +1,22 @@
-"""Checks every Raft message before the engine sees it, and decides what this node may promise in reply.
+"""Validates every Raft message before the engine sees it, and decides how to reply.
 
-pysyncobj elects, replicates and commits, but it trusts every message. `docs/develop/raft.md` lists the resulting faults
-by number. The guard stands in between. It takes a message and the time, and returns actions, which the node carries out
-in order. It is pure: it reads the engine and the log, and changes neither.
+pysyncobj trusts every message, which causes the numbered faults in `docs/develop/raft.md`. The guard takes a message
+and the current time, and returns actions for the node to run in order. It never modifies the engine or the log.
 
-The rules:
-
-- **Terms**: an acknowledgement from another term is dropped (fault 3).
-- **Appends**: the log is truncated only at a conflict, and never at or below the commit index. An acknowledgement
-  covers only the entries that the message proved, and the commit index rises no further than that (faults 2, 4). A
-  refusal says from which index the leader should go on: the end of the log, or the commit index + 1 (fault 20).
-- **Acknowledgements**: only those of members count (fault 18). The leader counts itself only for entries that are on
-  its own disk. So if a peer acknowledges more than that, the engine first hears of the durable part. This is also a
-  sign of life. The engine hears of the rest after the leader's next sync (faults 1, 16).
-- **Lost entries**: a refusal below what a peer has acknowledged is stale at first. If such refusals continue although
-  the leader has resent from there, the peer's disk has lost entries, and its acknowledgements no longer count.
-- **Votes**: one for each voter and term, and only from voters (fault 13). A node grants no vote while a leader lives,
-  except in a leadership transfer. It wins a pre-vote before it raises its term (fault 12). A leader or candidate with a
-  lower term is told the higher one.
+- **Terms**: acknowledgements from another term are dropped (fault 3).
+- **Appends**: the log is truncated only on a conflict, and never at or below the commit index. Only entries that the
+  message verified are acknowledged or committed (faults 2, 4). A rejection carries the index to resend from: the end of
+  the log, or the commit index + 1 (fault 20).
+- **Acknowledgements**: only those from members count (fault 18). They are capped at the leader's durable index, because
+  the leader may count itself only for synced entries. A capped acknowledgement still proves liveness, and is replayed
+  after the leader's next sync (faults 1, 16).
+- **Lost entries**: a rejection below a peer's acknowledged index is initially assumed to be stale. If such rejections
+  persist, the peer's disk has lost entries, and its acknowledgements are discarded.
+- **Votes**: only voters count, once per term (fault 13). A node grants no vote while the leader is alive, except during
+  a leadership transfer, and must win a pre-vote before raising its term (fault 12). A stale leader or candidate is
+  notified of the current term.
 - **Reads**: a probe is acknowledged only in its own term.
-- A malformed message, or one that makes no sense at this node, is dropped and counted in `dropped`.
+- Malformed and unexpected messages are dropped, and counted in `dropped`.
 """
 
 from __future__ import annotations
@@ -55,7 +52,7 @@ from kvstore.raft.wire.messages import (
 )
 
 _KINDS = frozenset(int(kind) for kind in EntryKind)
-# Refusals that were in flight before the leader resent have arrived by then. A mistake would only cost a resend.
+# Long enough for stale rejections to have arrived. A false positive only costs a resend.
 LOST_AFTER_S = 1.0
 
 
@@ -64,21 +61,21 @@ class SafetyViolation(Exception):
 
 
 class Send(Struct, frozen=True, gc=False):
-    """Send the message once everything that the log holds now is durable."""
+    """Send the message once the current contents of the log are durable."""
 
     peer: str
     message: Message
 
 
 class Deliver(Struct, frozen=True):
-    """Give the engine a message in its own form."""
+    """Deliver a message to the engine, in pysyncobj's format."""
 
     peer: str
     message: dict[str, Any]
 
 
 class DeliverAck(Struct, frozen=True, gc=False):
-    """Give the engine an acknowledgement. `is_news`: the peer has just sent it, so the peer is alive."""
+    """Deliver an acknowledgement to the engine. `is_fresh` is false for a replay, which does not prove liveness."""
 
     peer: str
     next_index: int
@@ -97,14 +94,14 @@ class Campaign(Struct, frozen=True, gc=False):
 
 
 class HandleRead(Struct, frozen=True, gc=False):
-    """Process a checked message about reads."""
+    """Process a validated ReadIndex message."""
 
     peer: str
     message: Union[ReadAck, ReadRequest, ReadReply]
 
 
 class HandleRepair(Struct, frozen=True, gc=False):
-    """Process a message about the state of a peer."""
+    """Process a snapshot request or a state digest."""
 
     peer: str
     message: Union[SnapshotRequest, StateDigest]
@@ -124,14 +121,14 @@ Action = Union[Send, Deliver, DeliverAck, AdoptTerm, Campaign, HandleRead, Handl
 
 
 class Guard:
-    """The rules, for one node.
+    """Validates the messages that one node receives.
 
-    The node keeps these up to date:
+    The node keeps these attributes up to date:
 
-    - `members`: the configuration in force, committed or not.
-    - `applied_members`: the last configuration that this node applied; empty before the first.
-    - `was_member`: whether `applied_members` holds this node, with its node id.
-    - `applied_last`: term and index of the last applied entry.
+    - `members`: the current configuration, committed or not.
+    - `applied_members`: the last applied configuration; initially empty.
+    - `was_member`: whether `applied_members` contains this node's name and id.
+    - `last_applied`: the term and index of the last applied entry.
     """
 
     def __init__(self, name: str, engine: Engine, log: Wal, elections: Elections) -> None:
@@ -147,8 +144,8 @@ class Guard:
         self.dropped: Counter[str] = Counter()
         self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
-        self._refused: dict[str, int] = {}  # the lowest index in each peer's refusals since it last acknowledged
-        self._doubted_at: dict[str, float] = {}  # since when a peer has only refused what it had acknowledged
+        self._refused: dict[str, int] = {}  # each peer's lowest rejected index since its last acknowledgement
+        self._doubted_at: dict[str, float] = {}  # when each peer started rejecting acknowledged entries
         self._leader_of: tuple[int, str] = (0, "")
         self._handlers: dict[type, Callable[..., list[Action]]] = {
             AppendEntries: self._append_entries,
@@ -168,9 +165,9 @@ class Guard:
         }
 
     def set_members(self, members: Configuration) -> None:
-        """Replace the configuration in force.
+        """Replace the current configuration.
 
-        Forget the acknowledgements under a name if another node has that name now: the new node may hold nothing yet.
+        If a name now belongs to a different node, discard its acknowledgements, because the new log may be empty.
         """
         for name in self._heard_at.keys() | self._acked.keys() | self._refused.keys():
             before, now = self.members.get(name), members.get(name)
@@ -181,13 +178,12 @@ class Guard:
         self.members = members
 
     def set_applied_members(self, payload: bytes, node_id: str) -> None:
-        """Note the members as the state machine holds them. `node_id` is this node's: another node may have
-        had its name."""
+        """Record the applied configuration. `node_id` distinguishes this node from an earlier one of the same name."""
         self.applied_members = Configuration.decode(payload) if payload else Configuration()
         self.was_member = self.applied_members.holds(self.name, node_id)
 
     def receive(self, peer: str, message: Message, now: float) -> list[Action]:
-        """Return the actions that respond to a message from `peer`."""
+        """Return the actions to take for a message from `peer`."""
         return self._handlers[type(message)](peer, message, now)
 
     def _drop(self, reason: str) -> list[Action]:
@@ -210,18 +206,18 @@ class Guard:
         previous, entries = m.prev_index, m.entries
         end = previous + len(entries)
         if previous < commit:
-            # Every later leader's log agrees with our committed entries, even with those that we no longer hold.
+            # Committed entries match the log of every later leader, including those that we have compacted.
             if end < commit:
                 return self._heartbeat(peer, m, end, end + 1, True)
             if end > previous and entries[commit - previous - 1][0] != log.term_at(commit):
-                raise SafetyViolation(f"{peer} sent another entry {commit} in term {m.term}; ours is committed")
+                raise SafetyViolation(f"{peer} sent a conflicting entry for committed index {commit} in term {m.term}")
             entries = entries[commit - previous :]
             previous = commit
         elif previous > log.last_index:
             return self._heartbeat(peer, m, commit, log.last_index + 1, False)
         elif log.term_at(previous) != m.prev_term:
             if previous == commit:
-                raise SafetyViolation(f"{peer} claims term {m.prev_term} for entry {commit}; ours is committed")
+                raise SafetyViolation(f"{peer} claims conflicting term {m.prev_term} for committed entry {commit}")
             return self._heartbeat(peer, m, commit, commit + 1, False)
         matched = 0
         for term, _ in entries:
@@ -246,7 +242,7 @@ class Guard:
         return [Deliver(peer, message), Send(peer, AppendReply(m.term, end + 1, True))]
 
     def _heartbeat(self, peer: str, m: AppendEntries, proven: int, next_index: int, success: bool) -> list[Action]:
-        """An append that does not change the log. It begins at the log's end, so the engine has nothing to truncate."""
+        """Deliver an empty append at the end of the log, where the engine cannot truncate anything, and reply."""
         message = {
             "type": "append_entries",
             "term": m.term,
@@ -265,7 +261,7 @@ class Guard:
     # --- log replication, as the leader -------------------------------------------------------------------------------
 
     def heard_since(self, then: float) -> set[str]:
-        """Return the peers that have responded to this leader, in its term, since the time `then`."""
+        """Return the peers that have responded in this term since the given time."""
         return {peer for peer, at in self._heard_at.items() if at >= then}
 
     def acknowledged(self, peer: str) -> int:
@@ -288,10 +284,9 @@ class Guard:
                 del self._acked[peer], self._doubted_at[peer]
                 self._refused[peer] = m.next_index
                 return [ForgetAcks(peer), DeliverAck(peer, m.next_index, False)]
-            # Only a refusal that names a lower index is news. Example: of several appends on their way, the first is
-            # refused for a conflict, and then the others are refused for the gap before them. Those refusals were
-            # sent before the leader responded to the first one. And a stale refusal never leads back before entries
-            # that the peer has acknowledged.
+            # Act on a rejection only if it lowers the index. When the first of several in-flight appends is rejected
+            # for a conflict, the rest are rejected for the gap before them, and must not undo the first rejection. A
+            # stale rejection never rewinds past entries that the peer has acknowledged.
             next_index = max(m.next_index, self._acked.get(peer, 0) + 1)
             if self._refused.get(peer, next_index + 1) <= next_index:
                 return [DeliverAck(peer, engine.match_index(peer) + 1, True)]
@@ -304,7 +299,7 @@ class Guard:
         return [DeliverAck(peer, min(acked, self.log.durable_index) + 1, True)]
 
     def raise_acks(self) -> list[Action]:
-        """Return acknowledgements that count for more after a sync of the leader's log."""
+        """Return the acknowledgements that were capped at the durable index, which has since advanced."""
         if not self.engine.is_leader:
             return []
         durable = self.log.durable_index
@@ -315,13 +310,12 @@ class Guard:
         ]
 
     def peer_up(self, peer: str) -> None:
-        """Note a new connection with a peer. Its refusals count again, because the response to the last one
-        may be lost."""
+        """Forget a reconnected peer's rejections, because our response to the last one may have been lost."""
         self._refused.pop(peer, None)
         self._doubted_at.pop(peer, None)
 
     def term_changed(self) -> None:
-        """Forget the acknowledgements of the earlier term."""
+        """Discard the previous term's acknowledgements."""
         self._acked.clear()
         self._refused.clear()
         self._doubted_at.clear()
@@ -357,14 +351,14 @@ class Guard:
         return [Deliver(peer, {"type": "response_vote", "term": m.term})]
 
     def tick(self, now: float) -> list[Action]:
-        """Begin a pre-vote if this node has waited long enough for a leader. The node calls this every iteration."""
+        """Start a pre-vote if the election timeout has expired."""
         engine, elections = self.engine, self.elections
         if engine.is_leader:
             return []
         if not self.members.is_voter(self.name):
             return self._ask_whether_removed(now) if now >= elections.deadline else []
         if self.members.quorum == 1:
-            return [Campaign()]  # the only voter: there is nobody to ask
+            return [Campaign()]  # a sole voter needs no pre-vote
         if now < elections.deadline:
             return []
         elections.begin_pre_vote(engine.term + 1, self.name, now)
@@ -372,10 +366,10 @@ class Guard:
         return [Send(voter, ask) for voter in sorted(self.members.voters) if voter != self.name]
 
     def _ask_whether_removed(self, now: float) -> list[Action]:
-        """Ask the voters whether this node was removed, if it was a member and is in no configuration now.
+        """Send a pre-vote to find out whether this non-voter has been removed.
 
-        The leader stops sending to a node as soon as its removal is in the log. So the node may never learn that the
-        removal was committed.
+        The leader stops replicating to a node as soon as its removal is appended, so the node might otherwise never
+        learn that the removal was committed.
         """
         self.elections.begin_pre_vote(self.engine.term + 1, self.name, now)
         if not self.was_member:
@@ -386,8 +380,8 @@ class Guard:
     def _pre_vote(self, peer: str, m: PreVote, now: float) -> list[Action]:
         engine, log = self.engine, self.log
         up_to_date = (m.last_log_term, m.last_log_index) >= (log.last_term, log.last_index)
-        # If the peer is in no configuration, it may have been removed, or it may be newer than our log. It was
-        # removed only if the entries that we have applied reach at least as far as its log.
+        # An unknown peer was either removed, or added after the end of our log. We can only be sure that it was removed
+        # if we have applied at least as far as its log reaches.
         removed = (
             bool(self.applied_members.members)
             and self.applied_members.get(peer) is None
@@ -401,10 +395,10 @@ class Guard:
 
     def _pre_vote_reply(self, peer: str, m: PreVoteReply, _now: float) -> list[Action]:
         if m.removed:
-            # Ignore the response to an old question. Since then a leader may have spoken, or this name was
-            # another node's.
+            # Ignore replies to an earlier pre-vote: a leader may have contacted us since, or the reply may be meant for
+            # a previous node of this name.
             is_asked = m.next_term == self.elections.pre_vote_term
-            # After a restart, this node may not have applied the entry yet that made it a voter. But its log has it.
+            # After a restart, the entry that promoted this node may be in the log but not yet applied.
             was_member = self.was_member or self.members.is_voter(self.name)
             return [Removed()] if was_member and is_asked else self._drop("stale_removal")
         if m.term > self.engine.term:
@@ -451,9 +445,9 @@ class Guard:
 
 
 def _well_formed(m: AppendEntries) -> bool:
-    """Check that a leader can have made this append.
+    """Return whether a correct leader could have sent this append.
 
-    Terms never fall along a log, and never exceed the leader's own. Every entry is of a kind that kvstore writes.
+    Entry terms must never decrease or exceed the leader's term, and every entry must be of a known kind.
     """
     term = m.prev_term
     for entry_term, payload in m.entries:

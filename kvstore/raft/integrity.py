@@ -1,10 +1,10 @@
-"""Verifies the files of a running node, which keeps serving whatever the result is.
+"""Verifies the files of a running node, which keeps serving regardless of the result.
 
-Verification runs for each scrub, and after a read of the state has failed. It reads from the disk, not from a cache.
+Verification runs on every scrub, and after a read of the state has failed. It bypasses caches.
 
-- If the state verifies, the failure was transient, and its alarm ends.
-- If the state is damaged, `needs_replacement` is set, and the node asks for a snapshot (`snapshot/repair.py`).
-- The log and the small files are also in memory, so a damaged one is simply written again.
+- If the state is intact, the failure was transient, and the alarm is cleared.
+- If the state is damaged, `needs_replacement` is set, and the node requests a snapshot (`snapshot/repair.py`).
+- If the log or a metadata file is damaged, it is rewritten from memory.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from kvstore.system.shortage import is_io_error, lacked_by
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 300.0
 _ADVICE = (
-    "An intact voter repairs it automatically; start one, or promote an intact learner. Until then, the files grow, "
-    "and the node may not survive a restart. If no node is intact, try `kvstore backup` now. Then stop the node, keep "
-    "its directory under another name, and restore the newest backup"
+    "An intact voter repairs it automatically; start one, or promote an intact learner. Until then, disk usage "
+    "grows, and the node may not survive a restart. If no node is intact, try `kvstore backup` now. Then stop the "
+    "node, move its directory aside, and restore the latest backup"
 )
 
 
@@ -43,7 +43,7 @@ class Integrity:
         states: StateDirectory,
         log: Log,
     ) -> None:
-        """Raises OSError."""
+        """Load the identity files, so that they can be restored later. Raises OSError."""
         self._env, self._data_dir, self._log = env, data_dir, log
         self._wal, self._machine, self._flush, self._snapshots, self._states = wal, machine, flush, snapshots, states
         paths = filter(env.files.exists, (f"{data_dir}/META", f"{data_dir}/KEY"))
@@ -83,7 +83,7 @@ class Integrity:
             return log_damage, ""
 
         def done(damage: tuple[str, str], error: BaseException | None) -> None:
-            # A flush records the result with the state. It also reveals a storage that has to be reopened.
+            # A flush persists the result, and reveals whether the storage needs to be reopened.
             self._flush.is_wanted |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:

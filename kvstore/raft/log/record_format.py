@@ -1,38 +1,34 @@
-"""The format of the write-ahead log on disk. Pure: it turns bytes into records, and touches no file.
+"""Encodes and decodes the on-disk format of the write-ahead log. Performs no I/O.
 
-The log is a series of **segments**, one file each. A segment is a header, then records, then zeroes up to its
-allocated size.
+The log is a series of **segment** files. Each contains a header, then records, then zeroes up to its allocated size.
 
-**Positions.** The position of a byte is the number of record bytes before it since the log was created, in all
-segments. Segment headers do not count. Positions only grow, except that opening a log may cut off an unsynced tail.
+**Positions.** A position is a byte offset into all records written since the log was created, excluding segment
+headers. Positions only increase, except when an unsynced tail is truncated on opening.
 
-**Records.** A record is a 36-byte header and a payload. The header holds the payload's checksum. The header's own
-checksum also covers the record's position and the log's node id. So no old or misplaced bytes, of this log or another,
-can pass for a record.
+**Records.** A record is a 36-byte header and a payload. The header contains the payload's checksum. Its own checksum
+also covers the record's position and the node id, so stale or misplaced bytes cannot be mistaken for a record.
 
-**Batches.** Records are written and synced in batches. A batch is written only after all earlier batches are synced.
-Each record says where its batch began. So **each record proves that everything before its batch was synced**.
+**Batches.** Records are written and synced in batches, and a batch is written only after the previous one is synced.
+Each record stores the start of its batch, so **a record proves that everything before its batch was synced**. Likewise,
+a segment is renamed into place only after its header and first batch are synced, so its existence proves that its first
+batch and all earlier segments were synced.
 
-**Damage, or a torn tail?** An unreadable record in any segment but the last is damage, because the whole segment was
-synced. In the last segment, the records after the unreadable one decide:
+**Damage and torn tails.** An unreadable record in any segment but the last is damage. In the last segment, it depends
+on what follows:
 
-- The batch of a later record began after the unreadable record. So the unreadable record was synced, and this is
-  damage. The log must not be opened, unless only the payload is damaged, and the state already contains the entry.
-- There is no such record. So the unreadable record belongs to the last batch, whose sync may not have ended before a
-  power loss. The disk may then lack any sectors of the batch, so readable records in it prove nothing. The log is cut
-  off at the unreadable record.
+- If a record from a later batch follows, the unreadable one was synced, so it is damaged. The log must not be opened,
+  unless only the payload is damaged and the state already contains the entry.
+- Otherwise it belongs to the last batch, whose sync may have been interrupted by a power loss. Any sector of that batch
+  may be missing, so its readable records prove nothing. The log is truncated at the unreadable record.
 
-**Limits of this rule.**
+**Limitations.**
 
-- If the last batch is damaged after its sync, and nothing was written since, it looks like a torn tail and is cut
-  off. So a clean close writes a MARK record, in a batch of its own. It proves that everything before it was synced.
-- If everything from some point on reads as zeroes, it looks as if it had never been written.
-- The disk must write whole sectors. Every log that writes into the sector of its last record relies on this.
+- Damage to the last batch is indistinguishable from a torn tail. A clean shutdown therefore appends a MARK record in a
+  separate batch.
+- If everything after some point reads as zeroes, it appears never to have been written.
+- Sector writes must be atomic, as for any log that appends to a partly filled sector.
 
-A segment gets its name only after its header and first batch are synced. So the header proves that the first batch was
-synced, and a later segment proves it for the whole segment before.
-
-Whether the records make sense one after the other is checked by `wal.py`.
+`wal.py` checks that the sequence of records is consistent.
 """
 
 from __future__ import annotations
@@ -50,19 +46,19 @@ FORMAT_VERSION = 1
 
 
 class RecordKind(IntEnum):
-    """Numbers on disk. They must never be changed or used again."""
+    """The type of a record. These values are stored, so never change or reuse them."""
 
     ENTRY = 1  # index, term, payload
     TERM = 2  # term; payload: the name voted for; index: 1 if there is a vote, 0 if not
-    TRUNCATE = 3  # index: the entry there and all later ones are removed; 0 empties the log
+    TRUNCATE = 3  # index: the first entry to remove; 0 empties the log
     RESET = 4  # the log is now the single entry (RESET_PAYLOAD, index, term)
     KEEP = 5  # index: a position; all segments before it are no longer needed
-    MARK = 6  # has no content; proves that everything before it was synced; written by a clean close
+    MARK = 6  # written on clean shutdown, to prove that everything before it was synced
 
 
 RESET_PAYLOAD = b"\x01"
 CONTINUED = 1  # the index of a MARK that follows the last record of a segment, and proves that another segment exists
-_ZEROES = bytes(64 * 1024)  # compared as a whole, which is a hundred times faster than byte by byte
+_ZEROES = bytes(64 * 1024)  # comparing whole blocks is 100 times faster than scanning bytes
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -75,7 +71,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
-    """The state of the log when the segment began. With it, earlier segments can be removed without loss."""
+    """The state of the log at the start of a segment, which allows earlier segments to be removed."""
 
     node_id: str
     start_position: int
@@ -84,12 +80,12 @@ class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
     voted_for: str | None
     last_index: int
     last_term: int
-    first_batch_bytes: int  # length of the records that were synced before the segment got its name
-    allocated_bytes: int = 0  # the file is never shorter. Version 2.0.0 did not write this field, and ignores it
+    first_batch_bytes: int  # size of the records synced before the segment was renamed into place
+    allocated_bytes: int = 0  # minimum file size; version 2.0.0 neither writes nor reads this field
 
 
 class Damaged(Exception):
-    """Synced bytes have changed or are missing. `offset_bytes` is the place in the segment."""
+    """Synced bytes are corrupt or missing at `offset_bytes` in the segment."""
 
     def __init__(self, offset_bytes: int, reason: str) -> None:
         super().__init__(reason)
@@ -98,7 +94,7 @@ class Damaged(Exception):
 
 
 class NewerFormat(Exception):
-    """A segment has a format version that this program does not know."""
+    """A segment was written in a newer, unsupported format."""
 
     def __init__(self, version: int) -> None:
         super().__init__(f"format version {version}")
@@ -109,8 +105,8 @@ class NewerFormat(Exception):
 
 _MAGIC = b"\xd7\x1e"
 _LIKELY = re.compile(rb"\xd7\x1e[\x01-\x06]\x00")  # the first bytes of a record of a known kind
-# Magic, kind, unused, payload length, bytes since the batch began, index, term, payload checksum, position. The
-# checksum covers the position, but the position is not stored.
+# Magic, kind, padding, payload length, offset within the batch, index, term, payload checksum, position. The position
+# is checksummed but not stored.
 _RECORD = struct.Struct("<2sBxIIQQIQ")
 _STORED_BYTES = _RECORD.size - 8
 _CHECKSUM = struct.Struct("<I")
@@ -120,14 +116,14 @@ _KINDS = frozenset(RecordKind)
 
 
 def seed_of(node_id: str) -> int:
-    """Return the value from which the checksums of this log's records start."""
+    """Return the initial checksum value for this node's record headers."""
     return int(crc32c(0, node_id.encode()))
 
 
 def encode_record_header(
     seed: int, kind: int, position: int, batch_start: int, index: int, term: int, payload: bytes
 ) -> bytes:
-    """Return the 36 bytes that stand before `payload`."""
+    """Return the 36-byte header for `payload`."""
     covered = _RECORD.pack(
         _MAGIC, kind, len(payload), position - batch_start, index, term, crc32c(0, payload), position
     )
@@ -144,7 +140,7 @@ class _RecordHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordHeader | None:
-    """Return the record header at `offset`. Return None if there is no intact one that belongs exactly there."""
+    """Return the record header at `offset`, or None unless it is intact and was written at `position`."""
     end = offset + RECORD_HEADER_BYTES
     if end > len(data) or not data.startswith(_MAGIC, offset):
         return None
@@ -156,18 +152,18 @@ def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordH
 
 
 def payload_of(seed: int, record: bytes, position: int) -> bytes | None:
-    """Return the payload of a whole record that was written at `position`. Return None if the record is damaged."""
+    """Return the payload of the record written at `position`, or None if the record is damaged."""
     found, payload = _read_header(seed, record, 0, position), record[RECORD_HEADER_BYTES:]
     return payload if found is not None and crc32c(0, payload) == found.payload_checksum else None
 
 
 class Tail(NamedTuple):
-    """The place where a segment's readable records end."""
+    """The end of a segment's readable records."""
 
     offset_bytes: int
     position: int
-    batch_start: int  # the position at which the last readable record's batch began
-    torn_bytes: int  # length of the unsynced batch behind it that must be cut off; 0 after a clean end
+    batch_start: int  # start position of the last readable record's batch
+    torn_bytes: int  # size of the torn data that follows and must be discarded, or 0
 
 
 def read_records(
@@ -178,11 +174,11 @@ def read_records(
     applied_index: int = 0,
     pause: Callable[[], object] = lambda: None,
 ) -> tuple[list[Record], Tail]:
-    """Return all records of a segment, and where they end. Raises `Damaged`.
+    """Return a segment's records and its tail. Raises `Damaged`.
 
-    `data` holds the whole segment, and its records begin at `offset`. `end_position` is the position at which the next
-    segment begins; None for the last segment. Entries up to `applied_index` may have a damaged payload
-    (`Record.damage`). `pause` is called before each record.
+    `data` is the whole segment, whose records start at `offset`. `end_position` is the start of the next segment, or
+    None for the last one. A damaged payload is tolerated in entries up to `applied_index` (see `Record.damage`).
+    `pause` is called before each record.
     """
     seed = seed_of(header.node_id)
     to_position = header.start_position - offset
@@ -211,7 +207,7 @@ def read_records(
         batch_start = found.batch_start
     else:
         if position > synced_until:
-            raise Damaged(position - to_position, "the segment is longer than the next one's header says")
+            raise Damaged(position - to_position, "the segment extends past the start of the next one")
         return records, Tail(position - to_position, position, batch_start, 0)
     offset = position - to_position
     used_bytes = _used_bytes(data)
@@ -227,7 +223,7 @@ def read_records(
 
 
 def _used_bytes(data: bytes) -> int:
-    """Return the length of `data` without the zeroes at its end. A new segment has 64 MiB of them."""
+    """Return the length of `data` without trailing zeroes, of which a new segment has 64 MiB."""
     end = len(data)
     while end >= len(_ZEROES) and data[end - len(_ZEROES) : end] == _ZEROES:
         end -= len(_ZEROES)
@@ -236,9 +232,9 @@ def _used_bytes(data: bytes) -> int:
 
 
 def _find_proof(seed: int, data: bytes, offset: int, position: int) -> int | None:
-    """Return the offset of a later record which proves that `position` was synced; None if there is none.
+    """Return the offset of a later record that proves `position` was synced, or None.
 
-    Costs a search through the unreadable tail, and a checksum for each place that looks like a header.
+    This scans the rest of the segment, and checksums everything that looks like a header.
     """
     to_position = position - offset
     for likely in _LIKELY.finditer(data, offset + 1):
@@ -252,8 +248,8 @@ def _find_proof(seed: int, data: bytes, offset: int, position: int) -> int | Non
 # --- segment headers --------------------------------------------------------------------------------------------------
 
 _SEGMENT_MAGIC = b"kvstore\x17"
-# Magic, format version, header length; then the checksum of these and of the header. This part stays the same in all
-# versions, so every version can tell a newer segment from a damaged one.
+# Magic, format version and header length, followed by a checksum of these and the header. This layout never changes, so
+# that any version can distinguish a newer segment from a damaged one.
 _PREAMBLE = struct.Struct("<8sII")
 SEGMENT_PREAMBLE_BYTES = _PREAMBLE.size + _CHECKSUM.size
 

@@ -1,4 +1,4 @@
-"""Describes a storage failure to people, and tells when log and state can be opened again."""
+"""Storage errors, and a probe for whether the log and the state can be reopened."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvstore.raft.log.wal import SEGMENT_BYTES
 from kvstore.system.env import Files
 from kvstore.system.shortage import OF_DISK, is_io_error, lacked_by
 
-# Room for the log's next segment and for one flush of the state. With less, the node would soon stop again.
+# Enough for the next log segment and one state flush. With less, the node would soon fail again.
 ROOM_BYTES = 2 * SEGMENT_BYTES
-# Opening log and state takes about ten descriptors. The first flush and the first peers need some more.
+# Opening the log and the state takes about ten descriptors. The first flush and peer connections need more.
 SPARE_DESCRIPTORS = 24
-# Leftovers in this directory are removed at each start.
+# Leftover files in this directory are removed at startup.
 _PROBE = "state/room.tmp"
 # Network storage usually fails over within this time. After that, an I/O error is treated as a bad sector.
 IO_ERROR_S = 10.0
@@ -28,8 +28,8 @@ def is_confirmed(damage: str, failing_s: float) -> bool:
 class StorageFailure(Unavailable):
     """This node's storage failed.
 
-    - `lacks`: what the node has too little of, such as disk space; empty if the disk is broken.
-    - `room_bytes`: the free disk space that the node waits for; 0 if it does not lack disk space.
+    - `missing_resource`: the exhausted resource, such as disk space, or "" if the disk is faulty.
+    - `required_bytes`: the free disk space needed to resume, or 0 if space is not the problem.
     """
 
     default_code = "storage_failed"
@@ -38,24 +38,27 @@ class StorageFailure(Unavailable):
         self.lacks = lacked_by(error)
         self.room_bytes = ROOM_BYTES if isinstance(error, OSError) and error.errno in OF_DISK else 0
         if self.lacks:
-            message = f"this node lacks {self.lacks} and takes no writes: {error}. Free some, and it goes on by itself"
+            message = (
+                f"this node lacks {self.lacks} and cannot accept writes: {error}. Free some, and it will resume "
+                "automatically"
+            )
         else:
             message = (
-                f"this node's disk failed and it takes no writes: {error}. It rejoins by itself when the disk works "
-                "again. If the disk is broken, replace it and restart the node"
+                f"this node's disk failed and it cannot accept writes: {error}. It will rejoin automatically when the "
+                "disk recovers. If the disk is faulty, replace it and restart the node"
             )
         super().__init__(message)
 
 
 class DiskHangs(StorageFailure):
-    """A sync does not return. When it does, the node reopens its log, as after a shortage."""
+    """A sync is hanging. The node reopens its log once the sync returns."""
 
     def __init__(self, seconds: float) -> None:
-        self.lacks, self.room_bytes = "a disk that responds", 0
+        self.lacks, self.room_bytes = "a responsive disk", 0
         Unavailable.__init__(
             self,
-            f"this node's disk hangs: a sync has not returned for {seconds:.0f} s. Check the disk; the node rejoins by "
-            "itself when the sync returns",
+            f"this node's disk is not responding: a sync has been blocked for {seconds:.0f} s. Check the disk; the "
+            "node will rejoin automatically when the sync returns",
         )
 
 
@@ -69,14 +72,14 @@ class StateDamaged(StorageFailure):
 
 
 def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> None:
-    """Check that log and state could be opened now, and that `room_bytes` could be written. Otherwise raise OSError.
+    """Raise OSError unless the log and the state could be opened, and `required_bytes` written.
 
-    The space is taken for a moment, because quotas and limits on file sizes show only then.
+    The space is briefly allocated, because that is the only way to detect quotas and file size limits.
     """
     path = f"{data_dir}/{_PROBE}"
     with contextlib.ExitStack() as stack:
         if files.exists(path):
-            files.remove(path)  # left by a process that died here
+            files.remove(path)  # left over from a crash
         probe = files.open(path, create=True)
         stack.callback(files.remove, path)
         stack.callback(probe.close)

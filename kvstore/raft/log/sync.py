@@ -1,16 +1,14 @@
-"""Calls fsync for the log: on the loop if the sync will probably be fast, otherwise in a thread.
+"""Syncs the log: on the event loop if the sync is likely to be fast, and otherwise in a thread.
 
-On a good disk, a sync on the loop takes 0.1 to 0.3 ms. A thread beside a busy loop adds as much again, or ten times
-that. But on a slow disk a sync may take 50 ms, and on the loop it would delay heartbeats and reads. So after slow
-syncs, the next ones run in a thread, until they are fast again.
+On a fast disk, a sync takes 0.1 to 0.3 ms, and handing it to a thread while the loop is busy adds one to ten times
+that. On a slow disk it may take 50 ms, which would delay heartbeats and reads. Slow syncs therefore move to a thread
+until they are fast again.
 
-Even a good disk is slow while it has other work, and the first slow sync would hold the loop. So a sync also runs in a
-thread while the node flushes, compacts, or sends or receives a snapshot, and if it has more to do than to overwrite a
-few blocks (`Wal.is_sync_costly`).
+A thread is also used whenever a slow sync is predictable: during a flush, compaction or snapshot transfer, or if the
+sync involves more than overwriting a few blocks (`Wal.is_sync_costly`).
 
-Only the time that the disk needs counts. On a busy machine, most long syncs have waited for a CPU, and a thread
-would wait for it as well. Asking the system for that waiting time costs some 20 µs, a tenth of a fast sync. So it is
-asked only for a while after a long sync.
+Time spent waiting for a CPU is excluded, because a thread would have to wait too. Measuring it costs about 20 µs, a
+tenth of a fast sync, so it is only measured for a while after a slow sync.
 """
 
 from __future__ import annotations
@@ -24,11 +22,10 @@ from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment
 from kvstore.system.timing.meters import Meter
 
-# In seconds. A slow sync on the loop can be noticed in all other work there; a very slow one delays heartbeats.
+# On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats.
 SLOW_S, VERY_SLOW_S = 0.005, 0.05
-# A slow sync weighs as much as this many fast ones. Three slow syncs in a short time, or one very slow sync, move
-# the next ones to a thread. After fast syncs, the first long one counts only as slow: it is not known how long
-# the disk needed.
+# It takes this many fast syncs to offset a slow one. Three slow syncs in quick succession, or one very slow sync, move
+# syncing to a thread. The first long sync only counts as slow, because its CPU wait was not measured.
 SLOW_WEIGHT = 8
 SLOWNESS_MAX = 3 * SLOW_WEIGHT
 # A second sync of this length on the loop could cause an election, so it counts as very slow whatever its cause.
@@ -36,36 +33,37 @@ BLOCKING_S = 0.25
 
 
 class LogSync:
-    """The syncs of one log. After a sync in a thread, `synced()` or `failed(error)` is called on the loop.
+    """Schedules and times the syncs of one log.
 
-    `is_disk_busy()` returns whether the node uses the disk for other work now.
+    After a threaded sync, `on_synced()` or `on_error(error)` is called on the loop. `is_disk_busy()` returns whether
+    the node is doing other disk I/O.
 
-    - `began_at`: the monotonic time at which the sync in a thread began; infinity if none is running.
+    - `started_at`: the monotonic start time of the running threaded sync, or infinity.
+    - `ended_at`: when the last threaded sync ended.
+    - `slow_at`: when a sync last exceeded `BLOCKING_S`.
     - `last_s`: the duration of the last sync.
-    - `slow_at`: when the last sync ended that took longer than `BLOCKING_S`.
-    - `usual_s`: the shorter of the last two durations, which ignores a single hang.
-    - `typical_s`: the median of the last five durations, excluding waits for a CPU.
-    - `ended_at`: when the last sync in a thread ended.
+    - `recent_min_s`: the shorter of the last two durations, which ignores a single hang.
+    - `median_s`: the median of the last five durations, excluding CPU wait.
     """
 
     __slots__ = (
         "_done",
         "_env",
-        "_failed",
+        "_on_error",
         "_is_disk_busy",
         "_recent_s",
         "_running",
         "_slowness",
-        "_synced",
+        "_on_synced",
         "_threaded",
-        "_times",
+        "_meter",
         "_wal",
         "began_at",
         "ended_at",
         "last_s",
         "slow_at",
-        "typical_s",
-        "usual_s",
+        "median_s",
+        "recent_min_s",
     )
 
     def __init__(
@@ -92,9 +90,9 @@ class LogSync:
         self._done: asyncio.Event | None = None
 
     def run(self) -> bool:
-        """Sync the log now, or start a thread that does. Does nothing if everything is synced.
+        """Sync any pending changes, either inline or in a thread. Raises OSError.
 
-        Returns whether the sync has blocked the loop for longer than `BLOCKING_S`. Raises OSError.
+        Return whether the sync blocked the loop for longer than `BLOCKING_S`.
         """
         wal = self._wal
         if self._running or wal.position == wal.synced_position:
@@ -106,10 +104,10 @@ class LogSync:
         return self.last_s > BLOCKING_S
 
     def _timed(self, work: Callable[[], None]) -> tuple[float, float]:
-        """Run `work`. Return the seconds that it took, and how many of them it did not wait for a CPU.
+        """Run `work`, and return its duration in seconds, with and without CPU wait.
 
-        After fast syncs the waiting time is not measured. Then the second number is at most `VERY_SLOW_S`,
-        unless the first is above `BLOCKING_S`.
+        While syncs are fast, CPU wait is not measured. The second value is then capped at `VERY_SLOW_S`, unless the
+        duration exceeds `BLOCKING_S`.
         """
         clock = self._env.clock
         if not self._slowness:
@@ -160,7 +158,7 @@ class LogSync:
         return self._running
 
     async def finish(self) -> None:
-        """Wait until no sync runs in a thread."""
+        """Wait for a running threaded sync."""
         if self._running:
             self._done = asyncio.Event()
             await self._done.wait()

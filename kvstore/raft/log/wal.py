@@ -1,27 +1,25 @@
-"""The write-ahead log: Raft's entries, term and vote. A node promises nothing that is not durable here.
+"""The write-ahead log, which stores Raft's entries, term and vote.
 
-The newest part of the log is also in memory (`entries`), because the engine reads it all the time. The disk is read
-only on opening, by a scrub, and for a peer that is very far behind (`unload_before`). `record_format.py` describes the
-files, and how a torn tail differs from damage.
+Recent entries are also kept in memory, because the engine reads them constantly. The files are read only on opening,
+during a scrub, and for a peer that is far behind (see `unload_before`). `record_format.py` describes the format.
 
-Rules:
+Invariants:
 
-- **Append, then sync.** Every change goes to a buffer and counts in `position` at once. A sync writes the buffer in
-  one write, then calls `fdatasync` once. Everything below `synced_position` survives a power loss.
-- **A failed sync is never repeated.** The kernel may drop data that it could not write, and report success the next
-  time (the "fsyncgate" of PostgreSQL, 2018). The first failure of any file operation is kept in `failed`, and every
-  later sync raises it. The only way out is to open the log anew: this reads the last batch and writes it again.
-- **One sync at a time, and each batch in one segment.** So a batch is written only after all earlier ones are synced.
-- **No incomplete segment.** If a batch does not fit into the last segment, a new file is written under a temporary
-  name, with the batch in it. It is synced and renamed, and then the directory is synced. So one sync serves both.
-- **A segment is removed only after a durable record says so.** If any other segment is missing, it is damage.
+- **Append, then sync.** A change is buffered and advances `position` immediately. A sync flushes the buffer with one
+  write and one `fdatasync`. Everything below `synced_position` survives a power loss.
+- **A failed sync is never retried.** The kernel may drop data that it could not write, and report success the next time
+  (PostgreSQL's "fsyncgate", 2018). The first error is stored in `failed`, and every later sync raises it. To recover,
+  reopen the log, which rewrites the last batch.
+- **Syncs never overlap, and a batch never spans segments.** A batch is written only after the previous one is synced.
+- **Segments are created atomically.** A batch that does not fit is written to a temporary file, which is synced and
+  renamed before the directory is synced.
+- **A segment is removed only after a durable record marks it obsolete.** Any other missing segment is damage.
 
-`allocate` reserves the space of a segment, so the disk cannot become full in the middle of it. A segment never shrinks,
-so a short one is damage. Zeroes are written ahead of the records now and then: the sync of a record that overwrites
-them needs no write to the file system's own journal.
+Segments are preallocated, so the disk cannot fill up in the middle of one, and a short segment is damage. Zeroes are
+written ahead of the records, because syncing an overwrite does not involve the file system's journal.
 
-Call everything on the loop. Only removals, and the functions that the `start_…` methods return, may run in a thread.
-The log does not judge entries. The caller must append and truncate by Raft's rules.
+Call all methods on the event loop. Only removals and the functions returned by `start_sync` and `start_verification`
+may run in a thread. The caller is responsible for appending and truncating according to Raft's rules.
 """
 
 from __future__ import annotations
@@ -60,19 +58,19 @@ from kvstore.system.env import File, Files
 from kvstore.system.shortage import lacked_by
 
 SEGMENT_BYTES = 64 * 1024 * 1024
-# The log is longer than this only while a peer catches up. Then the older payloads are only on the disk.
+# The log exceeds this size only while a peer catches up. Older payloads are then evicted from memory.
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
-# To read an entry from the disk takes about 10 us, and the loop waits for it.
+# Reading an entry from disk blocks the loop for about 10 µs.
 LOADED_AT_ONCE_MAX = 2048
-# To free this many entries takes about 2 ms. After a peer has caught up, there may be millions.
+# Freeing this many entries takes about 2 ms. There may be millions after a peer has caught up.
 DROPPED_AT_ONCE_MAX = 8192
-# More than the header of a segment, which has two names and six numbers.
+# An upper bound on the size of a segment header.
 _HEADER_BYTES_MAX = 4096
 _MEMBERS = bytes([EntryKind.MEMBERS])
 _SUFFIX = ".wal"
 _TEMPORARY = "next.tmp"
-# Zeroes are written up to the next multiple of this. If each sync writes 10 KiB, only one sync in 25 makes the file
-# system write its own journal. A larger value would make that sync slower.
+# Zeroes are written up to the next multiple of this size. At 10 KiB per sync, only one sync in 25 involves the file
+# system's journal. A larger value would make that sync slower.
 _ZERO_AHEAD_BYTES = 256 * 1024
 _ZEROES = bytes(_ZERO_AHEAD_BYTES)
 
@@ -83,7 +81,7 @@ class _Segment(NamedTuple):
 
 
 class _Unloaded(Struct, gc=False):
-    """Takes the place of a DATA payload that is only on the disk. It knows its length, and its first byte: the kind."""
+    """A placeholder for an evicted DATA payload, which exposes only its length and its kind byte."""
 
     size_bytes: int
 
@@ -91,26 +89,26 @@ class _Unloaded(Struct, gc=False):
         return self.size_bytes
 
     def __getitem__(self, at: int) -> int:
-        assert at == 0, "only `Wal.loaded` can read an unloaded payload"
+        assert at == 0, "use `Wal.load_payloads` to read an unloaded payload"
         return EntryKind.DATA
 
 
 class _Batch(Struct):
-    """The data of one sync. While its thread runs, the loop does not touch it."""
+    """The data for one sync. The loop must not touch it while the sync runs in a thread."""
 
     buffers: list[bytes]
     end_position: int
     obsolete: list[str]  # paths to remove once the batch is durable
-    header: SegmentHeader | None = None  # if the batch begins a new segment
+    header: SegmentHeader | None = None  # set if the batch starts a new segment
     segment: _Segment | None = None  # the new segment
-    file: File | None = None  # the file that the batch goes to; the thread opens the one of a new segment
+    file: File | None = None  # the target file; for a new segment, opened during the sync
     offset: int = 0
     end_offset: int = 0
     zeroed_until: int = 0
 
 
 class Wal:
-    """One node's log; see the module's docstring. Use `open` to make one."""
+    """One node's write-ahead log. Use `Wal.open` to create an instance."""
 
     def __init__(self, files: Files, directory: str, node_id: str, segment_bytes: int) -> None:
         self._files = files
@@ -120,29 +118,27 @@ class Wal:
         self.node_id = node_id
         self.term = 0
         self.voted_for: str | None = None
-        self.entries: list[
-            tuple[bytes, int, int]
-        ] = []  # (payload, index, term), without gaps; always the same list object
-        self.member_entries: list[tuple[bytes, int, int]] = []  # those of the kind MEMBERS, found without a search
+        self.entries: list[tuple[bytes, int, int]] = []  # (payload, index, term); contiguous, never rebound
+        self.member_entries: list[tuple[bytes, int, int]] = []  # the subset of kind MEMBERS
         self._positions: list[int] = []  # the position of each entry's record
-        self._loaded_from = 0  # the DATA payloads of entries below this index are only on the disk
+        self._loaded_from = 0  # DATA payloads below this index have been evicted from memory
         self.size_bytes = 0
         self.position = 0
-        self.term_position = 0  # the end of the last record that holds a term or a vote
+        self.term_position = 0  # end of the last TERM record
         self.synced_position = 0
         self.durable_index = 0
         self.failed: OSError | None = None
-        self.damage = ""  # the files are damaged, but `entries` has everything that is needed to `rewrite` them
+        self.damage = ""  # describes file damage that `rewrite` can repair from memory
         self._buffer: list[bytes] = []
-        self._batch_start = 0  # the position at which the buffer begins
+        self._batch_start = 0  # start position of the buffer
         self._batch: _Batch | None = None
         self._covered_index = 0  # the value of `durable_index` after the current sync
-        # Term, vote, last index and its term, from the moment when the buffer began.
+        # The term, vote, last index and last term as of the start of the buffer.
         self._before: tuple[int, str | None, int, int] = (0, None, 0, 0)
         self._segments: list[_Segment] = []  # oldest first; the last one is written to
         self._in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
         self._obsolete: list[str] = []  # paths to remove once the KEEP record in the buffer is durable
-        self._is_removing = False  # a thread removes segments
+        self._is_removing = False  # a thread is removing segments
         self._file: File | None = None  # None once closed
         self._end_offset = 0
         self._body_start = 0  # the offset of the first record in the last segment
@@ -170,18 +166,17 @@ class Wal:
         return self.entries[offset][2]
 
     def bytes_from(self, index: int) -> int:
-        """Return the size of the log on the disk from an entry on. If that entry was dropped, from the first one."""
+        """Return the on-disk size of the log from `index`, or from the first entry if `index` was compacted."""
         at = max(index - self.first_index, 0)
         return self.position - self._positions[at] if at < len(self._positions) else 0
 
     def loadable_at_once(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
-        """Return the beginning of a slice of `entries` that `loaded` can read in one iteration. Mostly that is all of
-        it."""
+        """Return the prefix of `entries` that `load_payloads` can read in one loop iteration."""
         is_long = len(entries) > LOADED_AT_ONCE_MAX and entries[0][1] < self._loaded_from
         return entries[:LOADED_AT_ONCE_MAX] if is_long else entries
 
     def loaded(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
-        """Return a slice of `entries` with all its payloads, also those that were unloaded. Raises OSError."""
+        """Return a contiguous run of entries with any evicted payloads read back from disk. Raises OSError."""
         if not entries or entries[0][1] >= self._loaded_from:
             return entries
         unloaded = entries[: self._loaded_from - entries[0][1]]
@@ -207,9 +202,9 @@ class Wal:
         return found + entries[len(found) :]
 
     def unload_before(self, index: int) -> None:
-        """Free the DATA payloads of synced entries below `index`, except for the last `MEMORY_BYTES_MAX` of the log.
+        """Evict the DATA payloads of synced entries below `index`, except in the last `MEMORY_BYTES_MAX` of the log.
 
-        After that, only `loaded` can read them. Costs O(freed).
+        Use `load_payloads` to read them afterwards. The cost is linear in the number of evicted entries.
         """
         entries, positions, first = self.entries, self._positions, self.first_index
         at = max(self._loaded_from - first, 0)
@@ -221,7 +216,7 @@ class Wal:
             at += 1
             self._loaded_from = first + at
 
-    # --- changes: in memory at once, durable after a sync -------------------------------------------------------------
+    # --- changes: visible immediately, durable after a sync -----------------------------------------------------------
 
     def append(self, payload: bytes, index: int, term: int) -> None:
         """Add the next entry. An empty log may start at any index."""
@@ -235,13 +230,13 @@ class Wal:
         self._write(RecordKind.ENTRY, index, term, payload)
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entry at `index` and all later ones. Does nothing if there is none."""
+        """Remove all entries from `index` onwards."""
         if not self.entries or index > self.last_index:
             return
         keep = max(index - self.first_index, 0)
         self._truncate(keep)
-        # `index` is 0 if no entry stays. Segments may still hold entries that were dropped from memory, and an empty
-        # log must also be empty after it is opened again.
+        # Record index 0 if no entry remains. Otherwise, reopening the log would bring back compacted entries that are
+        # still in the segments.
         self._write(RecordKind.TRUNCATE, index if keep else 0, 0, b"")
 
     def set_term(self, term: int, voted_for: str | None) -> None:
@@ -252,9 +247,9 @@ class Wal:
         self.term_position = self.position
 
     def reset(self, index: int, term: int) -> None:
-        """Replace all entries by the single entry (b"\\x01", index, term). A snapshot holds everything before it.
+        """Replace all entries with a no-op at `(index, term)`, the last entry that a snapshot covers.
 
-        If `term` is newer than the log's, record it without a vote: a node that holds an entry has reached its term.
+        Advance the stored term if necessary, because a node's term is never below that of its entries.
         """
         if term > self.term:
             self.set_term(term, None)
@@ -265,10 +260,10 @@ class Wal:
         self._write(RecordKind.RESET, index, term, b"")
 
     def drop_before(self, index: int, keep_bytes: int) -> bool:
-        """Drop entries below `index`, oldest first, while at least `keep_bytes` of entries remain.
+        """Drop entries below `index`, oldest first, keeping at least `keep_bytes` of payload and the last entry.
 
-        The last entry always stays. The next sync removes the segments that are no longer needed. One call drops at
-        most `DROPPED_AT_ONCE_MAX` entries. Returns True if it has reached this limit: then call it again.
+        The next sync removes obsolete segments. Return True if the call stopped at `DROP_BATCH_MAX` entries and should
+        be repeated.
         """
         entries = self.entries
         if not entries:
@@ -316,14 +311,16 @@ class Wal:
 
     @property
     def is_sync_costly(self) -> bool:
-        """Whether the next sync has to wait for the file system's own records: it begins a segment or writes zeroes
-        ahead, as each large batch does, or old segments are being removed."""
+        """Whether the next sync must wait for the file system's journal.
+
+        That happens if it starts a segment or extends the zeroed region, or while old segments are being removed.
+        """
         return self._is_removing or self._end_offset + self.position - self._batch_start > self._zeroed_until
 
     def sync(self, *, in_new_segment: bool = False) -> None:
-        """Make all changes so far durable, on the loop. Raises OSError; after that, every call does.
+        """Block until all changes are durable. Raises OSError, and keeps raising it after a failure.
 
-        With `in_new_segment`, a crash leaves either all of these changes or none.
+        With `in_new_segment`, the changes are written atomically.
         """
         work = self.start_sync(in_new_segment)
         if work is not None:
@@ -331,15 +328,14 @@ class Wal:
             self.finish_sync()
 
     def start_sync(self, in_new_segment: bool = False) -> Callable[[], None] | None:
-        """Take all changes so far as one batch, and return a function that makes them durable. None if there are none.
+        """Return a function that makes all buffered changes durable, or None if there are none.
 
-        Run that function once; it may run in a thread. If it raises OSError, the sync failed. Otherwise call
-        `finish_sync` on the loop. Until then do not call `start_sync` again. Appends and all other changes are
-        allowed meanwhile.
+        Call the function once, from any thread. Unless it raises OSError, then call `finish_sync` on the loop. The log
+        may be modified in the meantime, but no other sync may start.
         """
         if self.failed is not None:
-            raise OSError(self.failed.errno, f"the write-ahead log failed before: {self.failed.strerror}")
-        assert self._batch is None, "one sync at a time"
+            raise OSError(self.failed.errno, f"the write-ahead log has already failed: {self.failed.strerror}")
+        assert self._batch is None, "a sync is already in progress"
         if not self._buffer:
             return None
         assert self._file is not None, "the log is closed"
@@ -364,7 +360,7 @@ class Wal:
     def finish_sync(self) -> None:
         """Record that the batch is durable. Call it on the loop, after the function from `start_sync` has returned."""
         batch, self._batch = self._batch, None
-        assert batch is not None, "no sync is under way"
+        assert batch is not None, "no sync is in progress"
         assert self.failed is None, "the sync failed"
         if batch.segment is not None:
             self._adopt(batch)
@@ -376,7 +372,7 @@ class Wal:
             self._in_thread(lambda: self._remove(batch.obsolete))
 
     def _remove(self, paths: list[str]) -> None:
-        """Remove files. If this fails, the next opening removes them."""
+        """Remove obsolete segments. Any that remain after an error are removed when the log is reopened."""
         try:
             for path in filter(self._files.exists, paths):
                 self._files.remove(path)
@@ -387,13 +383,13 @@ class Wal:
             self._is_removing = False
 
     def close(self) -> None:
-        """Make everything durable, write a MARK record that proves it, and close the files. Raises OSError.
+        """Sync the log, append a MARK record, and close the file. Raises OSError.
 
-        No sync may be running.
+        No sync may be in progress.
         """
         if self._file is None:
             return
-        assert self._batch is None or self.failed is not None, "a sync is under way"
+        assert self._batch is None or self.failed is not None, "a sync is in progress"
         try:
             if self.failed is None:
                 self.sync()
@@ -423,7 +419,7 @@ class Wal:
             raise
 
     def _create_segment(self, batch: _Batch) -> None:
-        """Write a new segment with its header and the batch. It gets its name only after both are synced."""
+        """Write and sync a new segment that contains the batch, then rename it into place."""
         assert batch.header is not None
         assert batch.segment is not None
         head = encode_segment_header(batch.header)
@@ -439,7 +435,7 @@ class Wal:
             self._files.rename(temporary, batch.segment.path)
             self._files.sync_dir(self._directory)
             if self._file is not None:
-                # Without this, a log that has lost its newest file would look complete. It is not worth a sync.
+                # Mark the old segment as continued, so that the loss of the new one is detectable. Not worth a sync.
                 start = batch.segment.start_position
                 mark = encode_record_header(self._seed, RecordKind.MARK, start, start, CONTINUED, 0, b"")
                 self._file.write_at(self._end_offset, [mark])
@@ -449,37 +445,35 @@ class Wal:
         batch.file = file
 
     def _zeroes_until(self, end_offset: int) -> int:
-        """Return the offset up to which the file must hold zeroes once records reach `end_offset`."""
+        """Return the offset up to which the file must be zero-filled once records reach `end_offset`."""
         return min(-(-end_offset // _ZERO_AHEAD_BYTES) * _ZERO_AHEAD_BYTES, self._segment_bytes)
 
     def _segment_at(self, position: int) -> _Segment:
         return _Segment(position, f"{self._directory}/{position:020d}{_SUFFIX}")
 
     def _header(self, batch_bytes: int) -> SegmentHeader:
-        """Return the header of a segment that begins with the buffer."""
+        """Return the header for a new segment that starts with the buffered records."""
         term, voted_for, last_index, last_term = self._before
         kept = self._segments[0].start_position if self._segments else self._batch_start
         start, size = self._batch_start, self._segment_bytes
         return SegmentHeader(self.node_id, start, kept, term, voted_for, last_index, last_term, batch_bytes, size)
 
     def check_continues(self, applied_index: int) -> None:
-        """Check that this log can continue a state that ends at entry `applied_index`; 0 means an empty state.
-
-        Raises `StartupError(state_damaged)` if entries between them are missing.
-        """
+        """Raise `StartupError(state_damaged)` if there is a gap between the state's `applied_index` and the log."""
         if self.first_index > max(1, applied_index):
             raise StartupError(
-                f"the state beside {self._directory} ends at entry {applied_index}, and the log begins at "
-                f"{self.first_index}: entries between them are lost. If the state was moved, put it back",
+                f"the state next to {self._directory} ends at entry {applied_index}, but the log starts at "
+                f"{self.first_index}: the entries in between are missing. If the state was moved, put it back",
                 code="state_damaged",
             )
 
     # --- damage -------------------------------------------------------------------------------------------------------
 
     def start_verification(self) -> Callable[[Callable[[], object]], str]:
-        """Return `verify(pause)`, which reads the synced records from the disk, and describes the first damage.
+        """Return a function `verify(pause)` that rereads the synced records from disk.
 
-        It returns "" if there is none, calls `pause` often, and raises OSError after a shortage.
+        It returns a description of the first damage found, or "". It calls `pause` frequently, and raises OSError if a
+        system resource is exhausted.
         """
         ends = [*(segment.start_position for segment in self._segments[1:]), self.synced_position]
         segments = list(zip(self._segments, ends, strict=True))
@@ -502,9 +496,9 @@ class Wal:
         return verify
 
     def rewrite(self) -> None:
-        """Atomically replace all segments by one with the term, the vote and the entries in memory. Raises OSError.
+        """Atomically replace all segments with one that is written from memory. Raises OSError.
 
-        Unloaded entries are dropped, because the state contains them. No sync may be running.
+        Evicted entries are dropped, because the state contains them. No sync may be in progress.
         """
         self.sync()
         entries = self.entries[max(self._loaded_from - self.first_index, 0) :]
@@ -530,15 +524,16 @@ class Wal:
         applied_index: int = 0,
         read_only: bool = False,
     ) -> Wal:
-        """Open the log in `directory`, or create it there.
+        """Open the log in `directory`, creating it if necessary.
 
-        `node_id` is stored when the log is created. Later it is ignored, and `.node_id` is the stored one. `log` gets a
-        line if a torn tail was cut off. `in_thread` runs a function in a thread; the log uses it to remove old
-        segments, which takes milliseconds. Without it, they are removed on the loop. If the log is very long, payloads
-        below `applied_index` are unloaded. If a payload up to that index is damaged, the log starts at its entry, and
-        `damage` is set. With `read_only`, no file is changed or stays open.
+        - `node_id`: stored in a new log. An existing log keeps its own.
+        - `log`: receives a message if a torn tail is truncated.
+        - `in_thread`: runs the removal of old segments, which would otherwise block the loop for milliseconds.
+        - `applied_index`: payloads below this index may be evicted. If a payload up to this index is damaged, the log
+          starts at that entry, and `damage` is set.
+        - `read_only`: do not modify any file or keep it open.
 
-        Raises `StartupError` (`wal_damaged`, `data_format_newer`), and OSError if the disk is full or fails.
+        Raises `StartupError` (`wal_damaged`, `data_format_newer`), or OSError if the disk is full or fails.
         """
         if not read_only:
             files.make_dirs(directory)
@@ -552,7 +547,7 @@ class Wal:
         if segments:
             segments.sort()
             newest = _read_segment(files, segments[-1], None, applied_index)
-            # The first log of a node is small, and has no records. It is created again with its full size.
+            # A node's initial log is small and empty, and is recreated here at full size.
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
             allocated_bytes = newest.header.allocated_bytes or segment_bytes
             if newest.size_bytes < allocated_bytes and not is_unused:
@@ -584,7 +579,7 @@ class Wal:
         self._adopt(batch)
 
     def _adopt(self, batch: _Batch) -> None:
-        """Write to the segment with which the batch began, from now on."""
+        """Direct future writes to the segment that `batch` created."""
         assert batch.segment is not None
         if self._file is not None:
             self._file.close()
@@ -623,19 +618,18 @@ class Wal:
             self._files.remove(segment.path)
 
     def _mend(self, file: File, tail: Tail, log: Callable[[str], None] | None) -> None:
-        """Prepare the last segment for writing, and make sure that everything read from it is on the disk.
+        """Erase any torn tail, and ensure that everything read from the last segment is durable.
 
-        An earlier process may have died before its sync, or its sync may have failed. Then the data can be in the
-        kernel's memory only, even if the kernel regards it as written. This can be true only of the last batch, so
-        write that batch again.
+        If the previous process crashed or its sync failed, the last batch may exist only in the page cache, even in
+        pages marked as clean. That batch is therefore rewritten.
         """
         if tail.torn_bytes:
             if log is not None:
                 log(
-                    f"{self._segments[-1].path}: cut off at offset {tail.offset_bytes}: {tail.torn_bytes} bytes of a "
-                    "batch that was not synced when the node stopped"
+                    f"{self._segments[-1].path}: truncated at offset {tail.offset_bytes}: {tail.torn_bytes} bytes of "
+                    "a batch were not synced when the node stopped"
                 )
-            file.write_at(tail.offset_bytes, [bytes(tail.torn_bytes)])  # so that no part of it can pass for a record
+            file.write_at(tail.offset_bytes, [bytes(tail.torn_bytes)])  # so that no part is mistaken for a record
         if file.size() < self._segment_bytes:
             file.allocate(self._segment_bytes)
         if batch_bytes := tail.position - tail.batch_start:
@@ -651,18 +645,18 @@ class Wal:
         if before != (header.node_id, header.term, header.voted_for) or (
             self.entries and (self.last_index, self.last_term) != (header.last_index, header.last_term)
         ):
-            raise _damaged(segment.path, 0, "the segment does not continue the one before it")
+            raise _damaged(segment.path, 0, "the segment does not continue the previous one")
         for record in loaded.records:
             if not self._replay_record(record):
                 offset = loaded.body_start + record.position - segment.start_position
-                raise _damaged(segment.path, offset, "the record does not continue the log before it")
+                raise _damaged(segment.path, offset, "the record is out of sequence")
             if record.damage:  # the first entry of a log is never applied or sent, so its payload is not needed
                 self.damage = f"{segment.path} is damaged: {record.damage}"
                 self._truncate(0)
                 self._replay_record(record)
 
     def _replay_record(self, record: Record) -> bool:
-        """Repeat the change that the record describes. Return False if it is impossible at this place."""
+        """Apply a record to the in-memory log. Return False if it is out of sequence."""
         kind, index, term, payload = record.kind, record.index, record.term, record.payload
         if kind == RecordKind.ENTRY:
             if index != self.last_index + 1 if self.entries else index < 1:
@@ -686,7 +680,7 @@ class Wal:
 
 
 class _Loaded(NamedTuple):
-    """A segment as it was read from the disk."""
+    """A segment as read from disk."""
 
     header: SegmentHeader
     body_start: int
@@ -703,19 +697,19 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None, app
         if lacked_by(error):
             raise
         raise _refusal(
-            path, f"cannot be read ({error}). Start the node again, and read on only if the error persists"
+            path, f"cannot be read ({error}). Restart the node; the following applies only if the error persists"
         ) from error
     try:
         header, body_start = decode_segment_header(data)
         if header.start_position != segment.start_position:
-            raise Damaged(0, f"the segment begins at position {header.start_position}, but its name says another")
+            raise Damaged(0, f"the segment starts at position {header.start_position}, which does not match its name")
         records, tail = read_records(data, body_start, header, end_position, applied_index)
     except Damaged as error:
         raise _damaged(path, error.offset_bytes, error.reason) from error
     except NewerFormat as error:
         raise StartupError(
-            f"{path} was written in format version {error.version}, but this kvstore knows versions only up to "
-            f"{FORMAT_VERSION}. Start a newer kvstore on this data directory.",
+            f"{path} was written in format version {error.version}, but this kvstore only supports versions up to "
+            f"{FORMAT_VERSION}. Use a newer kvstore with this data directory.",
             code="data_format_newer",
         ) from error
     return _Loaded(header, body_start, records, tail, len(data))
@@ -727,5 +721,5 @@ def _damaged(path: str, offset_bytes: int, reason: str) -> StartupError:
 
 def _refusal(segment_path: str, problem: str) -> StartupError:
     advice = damage_advice(segment_path.rsplit("/", 2)[0])
-    message = f"{segment_path} {problem}. The log is not opened, because acknowledged writes may be missing. {advice}"
+    message = f"{segment_path} {problem}. Cannot open the log, because acknowledged writes may be missing. {advice}"
     return StartupError(message, code="wal_damaged")

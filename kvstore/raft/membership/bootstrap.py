@@ -1,17 +1,17 @@
-"""Cluster bootstrap: the initial members agree on an id that no other cluster has.
+"""Cluster bootstrap, in which the initial members agree on a unique cluster id.
 
-The id has two halves. The first is a hash of the initial members' names and the cluster token. The second is a hash of
-their node ids, which are random and are lost with a disk. Empty disks can therefore never repeat an earlier id.
+The first half of the id is a hash of the initial members' names and the cluster token. The second half is a hash of
+their node ids, which are random and stored only on disk, so wiped nodes can never recreate an earlier id.
 
-1. An initial member that is not bootstrapped connects only to others of that kind with the same settings.
-2. When it has the node ids of all initial members, it computes the cluster id and proposes it to them.
-3. When all of them have proposed the same id, the cluster is bootstrapped. This proves that none of them belonged to a
-   cluster, because a bootstrapped node never proposes an id.
-4. If a member misses that moment, the others dial it and list the initial node ids in their handshake (`founders`). If
-   its own is listed, it takes their cluster id. Otherwise it has lost its disk, and waits for an operator.
+1. A bootstrapping node connects only to other bootstrapping nodes with the same settings.
+2. Once it knows the node ids of all initial members, it computes the cluster id and proposes it to them.
+3. The cluster is bootstrapped when all of them have proposed the same id. This proves that none of them already
+   belonged to a cluster, because a bootstrapped node never proposes an id.
+4. If a member misses that step, the others dial it and list the initial node ids in their handshake (`founders`). If
+   its own id is listed, it adopts their cluster id. Otherwise it has lost its disk, and waits for an operator.
 
-Example: a, b and c form a cluster, and c restarts with an empty disk. It has a new node id, which a and b do not list.
-So c neither gets into their cluster nor bootstraps a second one.
+For example, if a, b and c form a cluster and c restarts with an empty disk, a and b do not list its new node id. It can
+neither rejoin their cluster nor bootstrap a second one.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
 _HALF = 16  # hexadecimal digits
-# Initial members are started by hand, one after the other. After this long, and then again and again, the log says who
-# is missing.
+# The delay before the first warning about missing members, which leaves time to start the nodes by hand.
 _REMIND_S = 10.0
 
 
@@ -42,28 +41,28 @@ def _hash(*parts: str) -> str:
 def bootstrap_hash(names: Iterable[str], token: str) -> str:
     """Return a hash of the initial members' names and the cluster token.
 
-    A cluster that was bootstrapped before ids had a random half has this hash as its whole id.
+    Clusters that predate the random half of the id use this hash as their entire id.
     """
     return _hash("kvstore cluster 1", token, *sorted(names))
 
 
 def bootstrapped_id(settings_hash: str, node_ids: Iterable[str]) -> str:
-    """Return the id of the cluster that is bootstrapped with this `bootstrap_hash` and these node ids."""
+    """Derive the cluster id from a `bootstrap_hash` and the initial node ids."""
     return settings_hash[:_HALF] + _hash(settings_hash, *sorted(node_ids))[:_HALF]
 
 
 def from_backup(settings_hash: str, backup_sha256: bytes) -> str:
-    """Return the `bootstrap_hash` of restored initial members. They meet only if all have restored the same backup."""
+    """Bind a `bootstrap_hash` to a backup, so that only nodes restored from that backup can form a cluster."""
     return settings_hash[:_HALF] + _hash(settings_hash, backup_sha256.hex())[:_HALF]
 
 
 def was_bootstrapped_with(cluster_id: str, settings_hash: str) -> bool:
-    """Return whether a cluster began with the names and the token of this `bootstrap_hash`."""
+    """Return whether a cluster id was derived from the same member names and token as `settings_hash`."""
     return cluster_id[:_HALF] == settings_hash[:_HALF]
 
 
 class Bootstrap:
-    """One initial member's part in the bootstrap. It uses the port for nodes until consensus starts."""
+    """Runs the bootstrap for one initial member, and occupies the peer port until consensus starts."""
 
     def __init__(
         self,
@@ -74,23 +73,25 @@ class Bootstrap:
         members: Sequence[Member],
         listen_address: str,
     ) -> None:
-        """`own` has the name and the node id of this initial member. The node id must be on the disk already."""
+        """Prepare to bootstrap as the member `own`, whose node id must already be durable."""
         self._log = log
         self._settings_hash = settings_hash
         self._own = own
         self._listen_address = listen_address
         self._others = {member.name: member.peer_address for member in members if member.name != own.name}
         self._node_ids = {own.name: own.node_id}
-        self._told: dict[str, bytes] = {}  # initial member -> the id that it has named last
-        self._objections: dict[str, str] = {}  # initial member -> why it cannot take part
+        self._told: dict[str, bytes] = {}  # the cluster id that each peer last proposed
+        self._objections: dict[str, str] = {}  # why we cannot bootstrap with each peer
         self._bootstrapped: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
         self._reminder = Countdown(env.scheduler.call_later)
         identity = Identity(NOT_BOOTSTRAPPED + settings_hash, own.name, own.node_id)
         self._transport = _BootstrapTransport(env, identity, listen_address, self, log)
 
     async def wait(self) -> tuple[str, ...]:
-        """Return the node ids of all initial members when the cluster is bootstrapped. That may be never. Raises
-        `StartupError` if the port for nodes cannot be used."""
+        """Wait, possibly forever, until the cluster is bootstrapped, and return the initial node ids.
+
+        Raises `StartupError` if the peer port is unavailable.
+        """
         try:
             if self._listen_address:
                 await self._transport.start()
@@ -104,18 +105,18 @@ class Bootstrap:
 
     @property
     def why_waiting(self) -> str:
-        """The reason why this node waits, with advice for a person."""
+        """An explanation for the operator of why this node is still waiting."""
         if self._objections:
             return self._objections[min(self._objections)]
         missing = [name for name in self._others if not self._transport.connected(name)] or list(self._others)
         return (
-            f"{self._own.name} has no cluster yet, and waits for {', '.join(sorted(missing))}: a new cluster begins "
-            "only when all its first members run, and none of them has a cluster. If this node has lost its disk, see "
-            '"Nodes have lost their disks" in docs/operate/operations.md'
+            f"{self._own.name} has no cluster yet and is waiting for {', '.join(sorted(missing))}: a new cluster "
+            "forms only when all its initial members are running and none already belongs to a cluster. If this "
+            'node has lost its disk, see "Nodes have lost their disks" in docs/operate/operations.md'
         )
 
     def met_other(self, identity: Identity) -> None:
-        """Learn from a node that has a cluster, or that would found another one."""
+        """Handle a peer that is already bootstrapped, or is bootstrapping with different settings."""
         name, own = identity.name, self._own.name
         if name not in self._others or self._bootstrapped.done():
             return
@@ -125,14 +126,14 @@ class Bootstrap:
             return
         if identity.cluster_id.startswith(NOT_BOOTSTRAPPED):
             objection = (
-                f"{own} and {name} cannot begin a cluster together: give both the same names in --peers and the same "
-                "cluster token. If one of them was restored, restore the same backup on both"
+                f"{own} and {name} cannot form a cluster: give both the same names in --peers and the same cluster "
+                "token. If one of them was restored, restore the same backup on both"
             )
         else:
             objection = (
-                f"{name} belongs to cluster {identity.cluster_id}, and the data directory of {own} does not. So {own} "
-                f"stays out. If it has lost its disk, stop it, run `kvstore leave {own}`, and then `kvstore join`. If "
-                f"most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover --help`"
+                f"{name} belongs to cluster {identity.cluster_id}, but the data directory of {own} does not, so {own} "
+                f"cannot join. If it has lost its disk, stop it, run `kvstore leave {own}`, and then `kvstore join`. "
+                f"If most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover --help`"
             )
         if self._objections.get(name) != objection:
             self._objections[name] = objection
@@ -153,26 +154,26 @@ class Bootstrap:
     def judge(self, identity: Identity) -> tuple[str, str] | None:
         if identity.name in self._others:
             return None
-        return "member_unknown", f"{identity.name} is not among the first members of this cluster"
+        return "member_unknown", f"{identity.name} is not an initial member of this cluster"
 
     def peer_up(self, name: str) -> None:
         if proposed := self._proposed():
             self._transport.send(name, proposed)
 
     def peer_down(self, name: str) -> None:
-        """Do nothing: what an initial member has said stays true."""
+        """Do nothing, because a peer's proposal remains valid after it disconnects."""
 
     def peer_drained(self, name: str) -> None:
-        """Do nothing: a few bytes fill no queue."""
+        """Do nothing, because proposals are too small to fill the queue."""
 
     def received(self, name: str, body: bytes) -> None:
         self._told[name] = body
         self._decide()
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _proposed(self) -> bytes:
-        """Return the id that follows from the node ids. Empty until all initial members were heard."""
+        """Return the cluster id to propose, or b"" until all initial node ids are known."""
         is_complete = len(self._node_ids) > len(self._others)
         return bootstrapped_id(self._settings_hash, self._node_ids.values()).encode() if is_complete else b""
 
@@ -191,12 +192,12 @@ class Bootstrap:
 
 
 class _BootstrapTransport(Transport):
-    """Shows `Bootstrap` the nodes that it refuses because they have another cluster id."""
+    """A transport that reports cluster id mismatches to `Bootstrap`."""
 
     def __init__(
         self, env: Environment, identity: Identity, listen_address: str, bootstrap: Bootstrap, log: Log
     ) -> None:
-        super().__init__(env, identity, listen_address, bootstrap, log, frame_bytes_max=1024)  # for an id, or a refusal
+        super().__init__(env, identity, listen_address, bootstrap, log, frame_bytes_max=1024)  # fits an id or an error
         self._bootstrap = bootstrap
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:

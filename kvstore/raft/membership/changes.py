@@ -1,13 +1,12 @@
-"""Changes that a leader makes to the cluster itself: who is a member, and who leads.
+"""Membership changes and leadership transfer.
 
-**Membership.** The leader makes one change at a time, and only after an entry of its own term is committed. This fixes
-fault 7, and the bug in single-server changes that Ongaro announced in 2015. A leader does not remove itself: it
-transfers leadership first.
+**Membership.** The leader makes one change at a time, and only after committing an entry in its own term. This avoids
+fault 7, and the bug in single-server changes that Ongaro announced in 2015. A leader must transfer leadership before it
+can be removed.
 
-**Leadership transfer** (Ongaro's thesis, 3.10). The leader stops taking proposals, waits until the target holds the
-whole log, and tells the target to start an election. If the target does not take over in time, this node stays the
-leader. The engine has a transfer of its own, but it refuses to start while an entry is in flight, so it never succeeds
-under load (fault 19).
+**Leadership transfer** (Ongaro's thesis, 3.10). The leader stops accepting proposals, waits for the target to catch up,
+and sends it `TimeoutNow`. If the target does not take over in time, the transfer is aborted. The engine's own transfer
+cannot start while an entry is in flight, so it never succeeds under load (fault 19).
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
 from kvstore.system.env import Log
 
-# A new voter that is far behind would delay commits. A node catches up with this many entries in under a second.
+# A new voter that is far behind would delay commits. Catching up on this many entries takes under a second.
 PROMOTE_BEHIND_MAX = 1000
-# How long to wait before the target is told again. The first message may be lost with a connection, or come too early:
-# a target that has just installed a snapshot learns who leads from the next heartbeat. A repeated message does no harm.
+# The interval for resending `TimeoutNow`, which is idempotent. It may be lost, or arrive too early: a target that has
+# just installed a snapshot does not know the leader until the next heartbeat.
 TELL_AGAIN_S = 0.1
 
 Done = Callable[[KvError | None], None]
 
 
 class Leader(Protocol):
-    """The parts of the node that `Changes` uses. `alive` returns the members that the leader hears, and itself."""
+    """The part of the node that `Changes` uses. `alive` returns the leader and the members in contact with it."""
 
     @property
     def accepting(self) -> bool: ...
@@ -59,8 +58,11 @@ class _LeadershipTransfer(Struct):
 
 
 class Changes:
-    """Changes members, and transfers leadership. The node keeps `members`, the configuration in force, up to
-    date."""
+    """Carries out membership changes and leadership transfers.
+
+    The node keeps `members`, the current configuration, up to date. `contact_timeout_s` is how long a new leader needs
+    to hear from every live member. `certify` adds keys and admissions to a new configuration.
+    """
 
     def __init__(
         self,
@@ -72,8 +74,6 @@ class Changes:
         hears_within_s: float = 1.0,
         certify: Callable[[Configuration], Configuration] = lambda changed: changed,
     ) -> None:
-        """After `hears_within_s` seconds as the leader, a node has heard every member that is alive. `certify` adds
-        keys and admissions to the next configuration."""
         self._certify = certify
         self._name = name
         self._leader = leader
@@ -81,7 +81,7 @@ class Changes:
         self._send = send
         self._log = log
         self.members = Configuration()
-        self._proposed = False  # a change was handed to the node and is not in the log yet
+        self._proposed = False  # a proposed change has not completed yet
         self._hears_within_s = hears_within_s
         self._leads_since: float | None = None
         self._now = 0.0
@@ -90,7 +90,7 @@ class Changes:
     # --- membership ---------------------------------------------------------------------------------------------------
 
     def add_learner(self, member: Member, done: Done, version: int = 0) -> None:
-        """Add a member without a vote. Refuse it only if it has reported that it does not understand `version`."""
+        """Add a non-voting member, unless it is known not to support `version`."""
 
         def change() -> Configuration:
             changed = self.members.add_learner(member)
@@ -100,10 +100,9 @@ class Changes:
         self._change(change, done)
 
     def promote(self, name: str, done: Done, version: int = 0) -> None:
-        """Make a learner a voter, once it has caught up and understands `version`.
+        """Promote a learner to voter, provided that it has caught up and supports `version`.
 
-        First check that the learner can be reached. Otherwise the refusal would often say "would lose the quorum",
-        which hides the cause.
+        Reachability is checked first, because `would_lose_quorum` would hide the real cause.
         """
 
         def change() -> Configuration:
@@ -112,8 +111,8 @@ class Changes:
             understands = self._understands(self.members, name, version)
             if name not in alive or not understands:
                 raise Refused(
-                    f"{name} gets no vote, because the leader, {self._name}, has no contact with it at {address}. "
-                    f"Check that {name} runs and that this address leads to it",
+                    f"cannot promote {name}: the leader, {self._name}, has no contact with it at {address}. Check "
+                    f"that {name} is running and reachable at this address",
                     code="member_unreachable",
                 )
             changed = self.members.promote(name, alive)
@@ -127,32 +126,32 @@ class Changes:
         self._change(change, done)
 
     def _understands(self, members: Configuration, name: str, version: int) -> bool:
-        """Return whether a member understands `version`; False if it has not been heard yet.
+        """Return whether a member is known to support `version`.
 
-        Raises `StartupError(data_format_newer)` if its program is too old: it would stop at the next entry.
+        Raises `StartupError(data_format_newer)` if it reported an older version, and so would fail on the next entry.
         """
         member = members.get(name)
         assert member is not None
         said = self._leader.version_of(name, member.node_id)
         if 0 < said < version:
             raise StartupError(
-                f"the program on {name} knows versions up to {said}, but the cluster is at {version}: install a newer "
-                "one there",
+                f"{name} only supports versions up to {said}, but the cluster is at {version}: upgrade kvstore on "
+                "that node",
                 code="data_format_newer",
             )
         return said >= version
 
     def remove(self, name: str, done: Done, force: bool = False) -> None:
-        """Remove a member. `force` skips the check that a quorum of the others is alive.
+        """Remove a member. `force` skips the check that a quorum of the remaining voters is alive.
 
-        That check comes before the one for the leader: if the removal is refused anyway, no transfer is needed.
+        The quorum is checked first, so that leadership is not transferred for a removal that would fail anyway.
         """
 
         def change() -> Configuration:
             changed = self.members.remove(name, self.members.voters if force else self._leader.alive())
             if name == self._name:
                 raise Refused(
-                    f"{name} leads the cluster: hand leadership over first (`kvstore leave` does both)",
+                    f"{name} is the leader: transfer leadership first (`kvstore leave` does both)",
                     code="cannot_remove_leader",
                 )
             return changed
@@ -160,9 +159,9 @@ class Changes:
         self._change(change, done)
 
     def identify(self, seen: dict[str, Member]) -> bool:
-        """Record the node ids, keys and addresses that members reported. Return False if this is not possible now.
+        """Record the node ids, keys and addresses that members reported. Return False if the caller should retry.
 
-        A node id shows later whether a node has lost its disk. An address changes when a node moves.
+        The recorded node id later reveals whether a node has lost its disk.
         """
         identified = self._certify(self.members.identify(seen))
         if identified != self.members:
@@ -173,16 +172,16 @@ class Changes:
 
     def _change(self, change: Callable[[], Configuration], done: Done) -> None:
         if not self._leader.accepting:
-            done(Unavailable("this node does not lead now", code="not_leader"))
+            done(Unavailable("this node is not the leader", code="not_leader"))
         elif self._under_way():
-            done(Unavailable("another membership change is under way; try again", code="membership_busy"))
+            done(Unavailable("another membership change is in progress; try again", code="membership_busy"))
         else:
             try:
                 changed = change()
             except (Refused, StartupError) as error:
                 new = self._leads_since is None or self._now - self._leads_since < self._hears_within_s
                 if error.code in ("would_lose_quorum", "member_unreachable") and new:
-                    why = f"{self._name} has just begun to lead, and has not heard from all members yet; try again"
+                    why = f"{self._name} was just elected and has not heard from all members yet; try again"
                     done(Unavailable(why, code="membership_busy"))
                 else:
                     done(error)
@@ -214,19 +213,19 @@ class Changes:
 
     @property
     def due(self) -> float | None:
-        """When to give up the current leadership transfer, or to tell the target again; None if there is none."""
+        """When to abort the current transfer or resend `TimeoutNow`, or None if no transfer is in progress."""
         transfer = self._transfer
         if transfer is None:
             return None
         return min(transfer.deadline, transfer.next_tell) if transfer.sent else transfer.deadline
 
     def transfer(self, name: str, deadline: float, done: Done) -> None:
-        """Hand leadership to `name`. If `name` is empty, hand it to the voter that holds the longest log.
+        """Transfer leadership to `name` or, if it is empty, to the live voter with the longest log.
 
-        `done` gets `Refused` with the code `member_unknown` or `not_voter` if that node cannot lead.
+        `done` receives `Refused` (`member_unknown`, `not_voter`) if the target is not eligible.
         """
         if not self._leader.accepting:
-            done(Unavailable("this node does not lead now", code="not_leader"))
+            done(Unavailable("this node is not the leader", code="not_leader"))
             return
         try:
             if name:
@@ -238,18 +237,18 @@ class Changes:
         target = name or max(sorted(candidates), key=self._leader.match_index, default="")
         if target not in candidates:
             if name == self._name:
-                why = f"{name} leads already"
+                why = f"{name} is already the leader"
             elif name:
                 address = next(member.peer_address for member in self.members.members if member.name == name)
-                why = f"the leader, {self._name}, has no contact with {name} at {address}; it stays the leader"
+                why = f"the leader, {self._name}, has no contact with {name} at {address}; leadership is unchanged"
             else:
-                why = f"the leader, {self._name}, has no contact with any other voter; it stays the leader"
+                why = f"the leader, {self._name}, has no contact with any other voter; leadership is unchanged"
             done(Unavailable(why, code="transfer_failed"))
             return
         self._transfer = _LeadershipTransfer(target, deadline, done)
 
     def step(self, now: float) -> None:
-        """Carry on with the leadership transfer. A leader calls this once in each loop iteration."""
+        """Advance the leadership transfer. The leader calls this once per loop iteration."""
         self._now = now
         if self._leads_since is None:
             self._leads_since = now
@@ -258,17 +257,16 @@ class Changes:
             return
         if now > transfer.deadline:
             self._transfer = None
-            why = f"{transfer.target} did not take over in time; leadership stays here"
+            why = f"{transfer.target} did not take over in time; leadership is unchanged"
             transfer.done(Unavailable(why, code="transfer_failed"))
         elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:
             transfer.sent, transfer.next_tell = True, now + TELL_AGAIN_S
             self._send(transfer.target, TimeoutNow(self._leader.term))
 
     def leadership_lost(self) -> None:
-        """End the transfer, because this node does not lead any more. If the target was told, this is a
-        success."""
+        """Complete the transfer, which counts as successful if `TimeoutNow` was sent."""
         self._leads_since = None
         transfer, self._transfer = self._transfer, None
         if transfer is not None:
-            why = f"leadership was lost before {transfer.target} had the whole log"
+            why = f"leadership was lost before {transfer.target} had caught up"
             transfer.done(None if transfer.sent else Unavailable(why, code="transfer_failed"))

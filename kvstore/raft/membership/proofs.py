@@ -1,16 +1,16 @@
-"""How a node proves who it is, and that it was admitted as a voter. The signatures are Ed25519.
+"""Ed25519 proofs of a node's identity and of its admission as a voter.
 
-Each node has a private key in its data directory. The configuration has the public keys of all members.
+Each node keeps a private key in its data directory, and the configuration contains the members' public keys.
 
-**Who it is.** A node signs its identity in each handshake, together with the name of the node that it talks to.
+**Identity.** In each handshake, a node signs its identity together with the recipient's name.
 
-**That it was admitted.** A leader that gives a node a vote signs that node's key. This is an `Admission`. The new voter
-keeps it after the admissions of that leader, so each voter has a chain. Example: a promotes d, and d promotes e. Node c
-was unavailable meanwhile, and knows only a. Node e shows both admissions. c checks the first with the key of a, and the
-second with the key of d. A chain always leads back to a voter that c knows, even if all of them were removed since.
+**Admission.** When a leader promotes a node, it signs that node's key. The resulting `Admission` is appended to the
+leader's own chain to form the new voter's chain. For example, suppose that a promotes d, and d promotes e, while c is
+offline and knows only a. When e presents both admissions, c verifies the first with a's key and the second with d's. A
+chain leads back to a voter that c knows, even if all such voters have since been removed.
 
-Only admissions that are newer than c's configuration count. So once c knows that a voter was removed, that voter's
-chain is worthless there, and so is all that it signs.
+A node accepts only admissions that are newer than its own configuration. Once it knows that a voter was removed, it
+trusts neither that voter's chain nor its signatures.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from kvstore.raft.wire.connection import Identity
 from kvstore.system.env import Files, RandomSource
 
 KEY_BYTES = 32
-# The newest admissions of a chain are kept. They fit into a handshake. A node that was unavailable needs more only if
-# the leader was promoted by a node that it does not know, and that one too, and so on, this many times.
+# Chains are trimmed to their newest admissions, so that they fit in a handshake. A node needs more only if it was
+# offline for this many generations of leaders, each promoted by the previous one.
 CHAIN_MAX = 16
 
 
 class NodeKey:
-    """The key pair of a node. `public` has `KEY_BYTES`."""
+    """A node's key pair. `public` is `KEY_BYTES` long."""
 
     def __init__(self, secret: bytes) -> None:
         self._private = Ed25519PrivateKey.from_private_bytes(secret)
@@ -42,7 +42,7 @@ class NodeKey:
 
     @staticmethod
     def open(files: Files, chance: RandomSource, path: str) -> NodeKey:
-        """Read the key in `path`, or make one there. Raises OSError, and `StartupError(state_damaged)`."""
+        """Read the key at `path`, generating it if necessary. Raises OSError or `StartupError(state_damaged)`."""
         if not files.exists(path):
             secret = chance.getrandbits(8 * KEY_BYTES).to_bytes(KEY_BYTES)
             files.replace(path, secret + NodeKey(secret).public)  # the public key also serves as a checksum
@@ -57,11 +57,11 @@ class NodeKey:
         return key
 
     def introduce(self, identity: Identity, to: str) -> Identity:
-        """Return the identity with a signature for the node `to`."""
+        """Return `identity`, signed for the node named `recipient`."""
         return msgspec.structs.replace(identity, signature=self._private.sign(_introduction(identity, to)))
 
     def admit(self, cluster_id: str, key: bytes, number: int) -> Admission:
-        """Sign that the node with this public key is a voter in the configuration `number`."""
+        """Certify that the holder of `key` is a voter in configuration `number`."""
         return Admission(number, self.public, self._private.sign(_admission(cluster_id, key, number)))
 
 
@@ -78,9 +78,9 @@ def check_key(files: Files, path: str, credential: Credential | None) -> None:
 
 def _lost_key(path: str) -> LostKey:
     return LostKey(
-        f"{path} is damaged, or is not the key with which this node became a member: put the right file back, or "
-        "replace this node (`kvstore leave`, then `kvstore join` with a new directory). If no majority of the nodes is "
-        "intact, move the file away and run `kvstore recover`",
+        f"{path} is damaged, or is not the key with which this node became a member: restore the original file, or "
+        "replace this node (`kvstore leave`, then `kvstore join` with a new directory). If a majority of the nodes "
+        "is lost, move the file aside and run `kvstore recover`",
         code="state_damaged",
     )
 
@@ -96,7 +96,7 @@ def _admission(cluster_id: str, key: bytes, number: int) -> bytes:
     return msgspec.msgpack.encode(("admission", cluster_id, key, number))
 
 
-@lru_cache(maxsize=256)  # open connections are judged again and again, and one check takes about 0.2 ms
+@lru_cache(maxsize=256)  # open connections are rechecked often, and verification takes about 0.2 ms
 def _is_signed(key: bytes, signature: bytes, text: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, text)
@@ -106,12 +106,12 @@ def _is_signed(key: bytes, signature: bytes, text: bytes) -> bool:
 
 
 def is_signed(identity: Identity, to: str) -> bool:
-    """Return whether the holder of `identity.key` has signed this identity for the node `to`."""
+    """Return whether the holder of `identity.key` signed this identity for `recipient`."""
     return _is_signed(identity.key, identity.signature, _introduction(identity, to))
 
 
 def is_admitted(identity: Identity, known: Configuration) -> bool:
-    """Return whether the node's chain proves that `identity.key` got a vote after the configuration `known`."""
+    """Return whether the node's chain proves that it was promoted after the `trusted` configuration."""
     roots = {credential.key for credential in known.credentials if known.is_voter(credential.name)}
     key, to_check = identity.key, []
     for admission in reversed(identity.admissions):
@@ -119,7 +119,7 @@ def is_admitted(identity: Identity, known: Configuration) -> bool:
             return False
         to_check.append((admission.signer, admission.signature, _admission(identity.cluster_id, key, admission.number)))
         if admission.signer in roots:
-            # The oldest first. So a chain that a stranger has made up costs one check.
+            # Verify the oldest first, so that a forged chain costs only one check.
             return all(_is_signed(*signed) for signed in reversed(to_check))
         key = admission.signer
     return False
@@ -128,10 +128,10 @@ def is_admitted(identity: Identity, known: Configuration) -> bool:
 def certified(
     before: Configuration, after: Configuration, reported: Mapping[str, bytes], leader: Identity, key: NodeKey
 ) -> Configuration:
-    """Return the members of `after` with their credentials, as the successor of `before`; `before` if nothing is new.
+    """Return `after` with credentials, numbered as the successor of `before`, or `before` if nothing has changed.
 
-    `reported` has the public keys that members have shown, by name. The first keys are recorded only when all members
-    have shown one. A recorded key is never replaced.
+    `reported_keys` maps member names to public keys. No keys are recorded until every member has reported one, and a
+    recorded key is never replaced.
     """
     if not before.number and any(member.name not in reported for member in after.members):
         return after

@@ -1,24 +1,21 @@
-"""Decides which nodes may talk to this one, and which of them may lead or ask for votes. Pure.
+"""Decides which nodes may connect, and which of them may lead or request votes. Performs no I/O.
 
-A node looks at two configurations: the one **in force**, and the newest one that is surely **committed**. They differ
-while a change is under way, and then the members of both count: the change may still be lost.
+Two configurations are consulted: the current one, and the latest that is known to be committed. While a change is in
+progress, members of either are accepted, because the change may still be rolled back.
 
-**A member** is accepted under its recorded node id. If its key is recorded, it must have signed with that key. A known
-name with another id has lost its disk. Its votes and acknowledgements are worthless, so this node refuses it.
+- **A member** must present its recorded node id, and sign with its recorded key if there is one. A known name with a
+  different id has lost its disk, and is rejected because its votes and acknowledgements cannot be trusted.
+- **A voter promoted while this node was offline** is accepted with proof of admission (`proofs.py`), because this node
+  could not catch up otherwise. It may reuse the name of a member that it replaced. Its votes are safe to count, because
+  it can only have the proof if it has every earlier committed entry, including its predecessor's removal.
+- **All other nodes** are rejected in the handshake, which is how a removed node learns of its removal.
 
-**A node that got its vote while this node was unavailable** is accepted if it proves that (`proofs.py`). Without it,
-this node could never catch up. It may have the name of a member that it has replaced. To have its proof, it must hold
-everything that was committed before, including the removal of its predecessor. So its votes are as good as any
-member's.
+A new cluster has no recorded keys yet, so no proofs are possible. Until it does, unknown names are accepted, as is a
+known name with a different id whose `member_at` is newer than our configuration. An unknown node may act as leader only
+while this node is not in contact with another leader.
 
-**Everybody else** is refused in the handshake. A removed node learns of its removal from that refusal.
-
-**A configuration without keys** is that of a cluster in its first moments. Nobody can prove anything then. So an
-unknown name is accepted, and a known name with another id if it claims to be newer than our configuration
-(`member_at`). But an unknown name is only listened to while this node hears no other leader.
-
-The log of a recovered cluster begins with the configurations of its ancestor. A node that joins passes through them.
-They count as configurations without keys, because no admission of the new cluster leads back to them.
+The log of a recovered cluster starts with the original cluster's configurations, which a joining node replays. They are
+treated as having no keys, because no admission in the new cluster leads back to them.
 """
 
 from __future__ import annotations
@@ -44,11 +41,11 @@ from kvstore.raft.wire.messages import (
 )
 from kvstore.raft.wire.transport import Identity
 
-# All members may have been replaced after the end of our log. The limit is needed for a configuration without keys:
-# without TLS, anybody who reaches this port can report any number of names, and this node dials them all.
+# The number of non-members to track, which allows for every member having been replaced. Before keys are recorded, and
+# without TLS, an attacker could otherwise make this node dial any number of addresses.
 UNKNOWN_MAX = MEMBERS_MAX
 _NOWHERE = (0, 0)
-# A learner asks for pre-votes to find out whether it was removed. A pre-vote changes nothing.
+# Includes `PreVote`, which is harmless, and which a learner sends to find out whether it was removed.
 _OF_LEARNERS = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, SnapshotRequest, StateDigest)
 
 
@@ -68,15 +65,15 @@ def own_identity(config: RaftConfig, node_id: str, key: bytes = b"") -> Identity
 
 
 class Roster:
-    """The members, and the other nodes that were accepted since this node started (the last `UNKNOWN_MAX`).
+    """The members, and the last `UNKNOWN_MAX` other nodes accepted since startup.
 
-    `voters` has the names of all nodes that have a vote: in one of the two configurations, or by their proof.
+    `voters` contains the voters of both configurations, and the nodes that have proved their admission.
     """
 
     __slots__ = ("_committed", "_committed_at", "_configured", "_members", "_members_at", "_seen", "own", "voters")
 
     def __init__(self, own: Identity, configured: Iterable[Member] = ()) -> None:
-        """`configured`: the members in this node's settings. Only their addresses are used."""
+        """Create a roster. `configured`, the members in this node's settings, provides fallback addresses."""
         self.own = own
         self._configured = {member.name: member.peer_address for member in configured}
         self._seen: dict[str, Identity] = {}
@@ -87,8 +84,7 @@ class Roster:
     def set_members(
         self, members: Configuration, at: tuple[int, int], committed: Configuration, committed_at: tuple[int, int]
     ) -> None:
-        """Replace the configuration in force, and the committed one. Each comes with a place (term, index) in the log
-        at which it holds."""
+        """Set the current and the committed configuration, each with a (term, index) at which it is in effect."""
         members, committed = members.within(self.own.cluster_id), committed.within(self.own.cluster_id)
         self._members, self._members_at = members, at
         self._committed, self._committed_at = committed, committed_at
@@ -106,10 +102,10 @@ class Roster:
         proven = {name for name, seen in self._seen.items() if self._is_admitted(seen)}
         self.voters = self._members.voters | self._committed.voters | proven
 
-    # --- who may talk -------------------------------------------------------------------------------------------------
+    # --- authorisation ------------------------------------------------------------------------------------------------
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
-        """Return None if this node may talk to us, otherwise (error code, message)."""
+        """Return None if the peer may connect, or (error code, message) otherwise."""
         name, node_id = identity.name, identity.node_id
         member = self._members.get(name)
         if (member is not None and member.node_id in ("", node_id)) or self._committed.holds(name, node_id):
@@ -117,7 +113,7 @@ class Roster:
             if credential is None or (identity.key == credential.key and proofs.is_signed(identity, self.own.name)):
                 return None
             return "node_identity_changed", (
-                f"{name} does not prove that it has the key of member {name}: its file KEY was lost"
+                f"{name} did not sign with the recorded key of member {name}: its KEY file was lost"
             )
         if self._is_admitted(identity):
             return None
@@ -134,39 +130,39 @@ class Roster:
             return "removed_from_cluster", f"{name} was removed from the cluster"
         if is_name_taken and identity.member_at <= self._members_at:
             return "node_identity_changed", (
-                f"member {name} is known with another node id than {identity.node_id}: its data directory was lost or "
-                f"swapped. Remove it with `kvstore leave {name}`, then join it again"
+                f"node id {identity.node_id} does not match the one recorded for member {name}: its data directory "
+                f"was lost or swapped. Remove it with `kvstore leave {name}`, then join it again"
             )
         if identity.member_at == _NOWHERE:
-            return "not_a_member", f"{name} is not a member yet; `kvstore join` adds it"
-        return "member_unknown", f"{us} does not know {name} as a member yet, and has no proof that it is one"
+            return "not_a_member", f"{name} is not a member yet; add it with `kvstore join`"
+        return "member_unknown", f"{us} does not recognise {name} as a member yet, and has no proof of its admission"
 
     def may_lead(self, peer: str, leader: str) -> bool:
-        """Return whether the peer may lead, or ask for votes. `leader` is the one that this node hears, or empty."""
+        """Return whether the peer may lead or request votes. `leader` is the current leader, or "" if unknown."""
         return peer in self.voters or (not self._committed.number and leader in ("", peer))
 
     def may_say(self, peer: str, message: Message, leader: str) -> bool:
-        """Return whether this node listens to the message. `leader` is the one that this node hears, or empty."""
+        """Return whether the peer may send this message. `leader` is the current leader, or "" if unknown."""
         if self.may_lead(peer, leader):
             return True
         if self._members.get(peer) is None and self._committed.get(peer) is None:
-            return isinstance(message, PreVote) and not self._committed.number  # the response tells it of its removal
+            return isinstance(message, PreVote) and not self._committed.number  # the reply reports its removal
         return isinstance(message, _OF_LEARNERS) or (isinstance(message, PreVoteReply) and not message.removed)
 
     def is_removed_by(self, peer: str, code: str) -> bool:
-        """Return whether the peer's refusal of our handshake means that this node was removed."""
+        """Return whether the peer's rejection of our handshake means that this node was removed."""
         name, node_id = self.own.name, self.own.node_id
         if peer not in self.voters:
             return False
-        if self.own.member_at == _NOWHERE:  # a first member that has never learnt that its id was recorded
+        if self.own.member_at == _NOWHERE:  # an initial member that never saw its id recorded
             return code == "not_a_member" and name in self._configured and self._members.is_voter(name)
-        # A node whose joining is not committed may have lost that entry, and join again.
+        # If this node's addition is uncommitted, the entry may have been lost, and the node may join again.
         return code == "removed_from_cluster" and (self._committed.holds(name, node_id) or self._members.is_voter(name))
 
-    # --- what they have reported --------------------------------------------------------------------------------------
+    # --- reported identities ------------------------------------------------------------------------------------------
 
     def note(self, identity: Identity) -> bool:
-        """Remember the identity of a node that was accepted. Return True if it is new."""
+        """Record an accepted node's identity, and return whether it is new or has changed."""
         news = self._seen.get(identity.name) != identity
         self._seen[identity.name] = identity
         unknown = [name for name in self._seen if self._members.get(name) is None]
@@ -176,12 +172,12 @@ class Roster:
         return news
 
     def remembers(self, name: str) -> bool:
-        """Return whether a node of this name was accepted, and has not made room for newer ones."""
+        """Return whether a node of this name was accepted and has not been evicted since."""
         return name in self._seen
 
     @property
     def seen(self) -> dict[str, Member]:
-        """The addresses and node ids that nodes have reported, with those of this node."""
+        """The addresses and ids that nodes have reported, including this node's own."""
         return {
             seen.name: Member(seen.name, seen.peer_address, seen.client_address, seen.node_id, False)
             for seen in (*self._seen.values(), self.own)
@@ -192,34 +188,31 @@ class Roster:
         return seen if seen is not None and node_id in ("", seen.node_id) else None
 
     def keys_of(self, members: Configuration) -> dict[str, bytes]:
-        """Return the public keys that these members have shown, by name."""
+        """Return the public keys that these members have presented, by name."""
         reported = (self._reported(member.name, member.node_id) for member in members.members if member.node_id)
         return {seen.name: seen.key for seen in reported if seen is not None and len(seen.key) == proofs.KEY_BYTES}
 
     def version_of(self, name: str, node_id: str) -> int:
-        """Return the version that a node understands; 0 if it was not heard yet. An empty id means any node
-        of that name."""
+        """Return the version that a node supports, or 0 if unknown. An empty `node_id` matches any id."""
         seen = self._reported(name, node_id)
         return 0 if seen is None else seen.version
 
     @property
     def common_version(self) -> int:
-        """The version that all members understand; 0 until each of them was heard."""
+        """The highest version that all members support, or 0 until all have reported theirs."""
         return min((self.version_of(member.name, member.node_id) for member in self._members.members), default=0)
 
     def addresses(self) -> dict[str, str]:
-        """Return the address of every other node: the one that it reported last, otherwise the one in the
-        configuration."""
+        """Return each peer's last reported address, defaulting to the one in the configuration."""
         addresses = {member.name: member.peer_address for member in self._members.members}
         addresses.update((name, seen.peer_address) for name, seen in self._seen.items() if seen.peer_address)
         addresses.pop(self.own.name, None)
         return addresses
 
     def other_addresses(self) -> dict[str, list[str]]:
-        """Return other addresses to try for each node: from the configuration, and from this node's settings.
+        """Return each peer's alternative addresses, from the configuration and from this node's settings.
 
-        With them, nodes find each other after all of them have moved. A node that responds there must still
-        prove who it is.
+        These let the nodes find each other after all of them have moved. Peers are authenticated as usual.
         """
         others: dict[str, list[str]] = {}
         for name, address in self.addresses().items():

@@ -1,7 +1,7 @@
-"""The file `MEMBERS`: a copy of the configuration that the state machine has applied.
+"""The `MEMBERS` file, a copy of the last applied configuration.
 
-A node whose state is damaged needs it to find and authenticate its peers, because the log may have dropped the last
-membership change long ago. With an outdated copy, the node learns newer voters as they connect, as after a restart.
+A node with a damaged state needs it to find and authenticate its peers, because the last membership change may have
+been compacted out of the log. If the copy is stale, the node learns about newer voters as they connect.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvstore.system.env import Files
 
 
 class SavedMembers:
-    """`applied` has the configuration and its position in the log. It is empty if the file is missing or damaged."""
+    """Persists `applied`, a configuration and its log position, which is empty if the file is missing or damaged."""
 
     def __init__(self, files: Files, data_dir: str) -> None:
         self._files, self._path = files, f"{data_dir}/MEMBERS"

@@ -1,3 +1,1 @@
-"""The types that all parts of `raft` share: the interface to the state machine (`fsm.py`), the cluster's configuration
-(`members.py`), and the settings and status of a node (`config.py`).
-"""
+"""Types shared across `raft`: the state machine interface, the cluster configuration, and node settings and status."""

@@ -11,15 +11,13 @@ from kvstore.protocol.model import Member, PeerStatus
 
 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a Raft node. Times are in milliseconds.
+    """The settings of a Raft node.
 
-    - `members`: the first configuration, for a node whose state and log hold none. For a new cluster these are its
-      members; for a node that joins, the members that the cluster has now. Later the node uses only their addresses,
-      beside the recorded ones.
-    - `founders`: the node ids from which the cluster was bootstrapped, if this node was an initial member
-      (`membership/bootstrap.py`).
-    - `listen_address`: if it is empty, the node listens for no peers. This is for a cluster of one node.
-    - `version`: the version that the state machine here understands. The other nodes are told.
+    - `members`: the initial configuration, used until the state or the log contains one. A joining node passes the
+      cluster's current members. Afterwards, they only provide fallback addresses.
+    - `founders`: the node ids of the initial members, if this node was one (see `membership/bootstrap.py`).
+    - `listen_address`: empty for a single-node cluster that accepts no peers.
+    - `version`: the highest version that the state machine supports, which is advertised to peers.
     """
 
     name: str
@@ -36,14 +34,14 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a Raft node at one moment.
+    """The current status of a Raft node.
 
     - `role`: leader, candidate, follower, learner, removed or failed.
-    - `behind`: how this node is behind the cluster (`lag.py`); empty if it is up to date.
-    - `storage_error`: why the storage failed; empty if it works.
-    - `common_version`: the version that all members understand; 0 until this node has heard from each of them.
-    - `receiving_bytes`: (received, total) of the snapshot that is arriving here; zeroes if there is none.
-    - `alarms`: about this node's disk, and about its peers (`protocol/alarms.py`).
+    - `behind`: a description of this node's lag (`lag.py`), or "" if it is up to date.
+    - `storage_error`: why the storage failed, or "".
+    - `common_version`: the highest version that all members support, or 0 until all have reported theirs.
+    - `receiving_bytes`: the (received, total) bytes of an incoming snapshot, or (0, 0).
+    - `alarms`: the active alarms for this node and its peers (`protocol/alarms.py`).
     """
 
     role: str

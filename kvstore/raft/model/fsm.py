@@ -1,8 +1,7 @@
-"""The interface between consensus and the state machine. It is all that `raft` and `state` share.
+"""The interface between consensus and the state machine, and the only link between `raft` and `state`.
 
-It resembles the FSM of hashicorp/raft, with one addition: the machine also keeps what Raft must find again after a
-restart. That is the applied index, the term of that entry, and the members. The machine writes them in the same atomic
-batch as its data, so they always agree with it.
+It resembles the FSM of hashicorp/raft, except that the machine also persists the applied index, its term and the
+members. These are written in the same atomic batch as the data, so they are always consistent with it.
 """
 
 from __future__ import annotations
@@ -15,16 +14,15 @@ from kvstore.protocol.model import Checkpoint as Checkpoint
 
 
 class EntryKind(IntEnum):
-    """The first byte of every log entry. The engine acts on entries of the kinds 0, 2 and 3,
-    so kvstore never uses them."""
+    """The first byte of every log entry. Kinds 0, 2 and 3 are reserved, because pysyncobj interprets them."""
 
     NOOP = 1  # written by the engine: a leader's first entry, and the first entry of an empty log
-    DATA = 16  # a batch of requests; consensus does not look inside
-    MEMBERS = 17  # the whole configuration of the cluster
+    DATA = 16  # a batch of requests, opaque to consensus
+    MEMBERS = 17  # the complete cluster configuration
 
 
 class StateMachine(Protocol):
-    """A node calls these methods on its loop, one at a time. Methods that run in a thread say so."""
+    """The replicated state machine. Unless noted otherwise, its methods are called on the event loop."""
 
     @property
     def applied_index(self) -> int:
@@ -40,40 +38,44 @@ class StateMachine(Protocol):
 
     @property
     def damage(self) -> str:
-        """Why an operation could not read the machine's files; empty if none has failed since they last verified."""
+        """A description of a read failure since the files were last verified, or "" if there was none."""
 
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
-        """Apply the entry after `applied_index`, atomically, and return its result.
+        """Atomically apply the entry after `applied_index`, and return its result.
 
-        If a request is at fault, that is part of the result. An exception means a bug or a failing disk: the
-        node then stops applying for good.
+        Errors in requests are part of the result. An exception indicates a bug or a disk failure, and stops the node
+        from applying further entries.
 
-        It may pause (`kvstore/work.py`). Meanwhile the other methods must show nothing of the entry. If the node
-        cancels it, only `restore` or `close` follows.
+        The call may be suspended (`kvstore/work.py`), during which the other methods must not expose its effects. If it
+        is cancelled, only `restore` or `close` may follow.
         """
 
     def flush_due(self, share: float = 1.0) -> bool:
-        """Return whether enough was applied since the last flush to start another. With a `share` of 0.5, half of the
-        usual amount is enough."""
+        """Return whether the data applied since the last flush has reached `share` times the flush threshold."""
 
     def flush(self) -> int:
-        """Make the state durable. Return an index up to which it surely is. Runs in a thread, beside `apply`."""
+        """Flush the state, and return an index known to be durable. Runs in a thread, concurrently with `apply`."""
 
     def is_compacting(self) -> bool:
-        """Return whether the machine rewrites its files in the background. Cheap enough to ask before every sync."""
+        """Return whether a background compaction is running. Must be cheap enough to call before every sync."""
 
     def checkpoint(self, path: str) -> Checkpoint:
-        """Flush, then write a consistent and durable copy into the new directory `path`, and `inspect` it. Runs
-        in a thread, beside `apply`."""
+        """Flush, write a consistent and durable copy to the new directory `path`, and `inspect` it.
+
+        Runs in a thread, concurrently with `apply`.
+        """
 
     def verify(self, scratch_path: str, is_cancelled: Callable[[], bool]) -> None:
-        """Read all files, and set or clear `damage`. Raises if they are damaged. Runs in a thread, beside `apply`."""
+        """Read all files, set or clear `damage`, and raise if they are damaged.
+
+        Runs in a thread, concurrently with `apply`.
+        """
 
     def inspect(self, path: str) -> Checkpoint:
         """Read the whole checkpoint in `path`, and return its position. Raises if it is damaged. Runs in a thread."""
 
     def restore(self, path: str) -> None:
-        """Replace the whole state by the checkpoint in `path`. From now on the machine owns that directory."""
+        """Replace the state with the checkpoint in `path`, taking ownership of that directory."""
 
     def close(self) -> None:
-        """Release everything. Flush first if that is possible."""
+        """Flush if possible, and release all resources."""

@@ -1,11 +1,10 @@
-"""The cluster's configuration, and the rules for changing it. Pure.
+"""The cluster configuration, and the rules for changing it.
 
-A MEMBERS entry holds a *whole* configuration. So the one in force is the last such entry in the log, committed or not.
-If the log holds none, it is the state machine's. Appending, truncating and restarting all lead to the same
-configuration. With the engine's own entries, which hold only the differences, they do not (fault 17).
+Each MEMBERS entry contains a complete configuration. The current one is the last such entry in the log, committed or
+not, or else the state machine's. Unlike pysyncobj's incremental entries, this stays correct across appends, truncations
+and restarts (fault 17).
 
-Two successive configurations differ by at most one voter. So every majority of one shares a node with every majority of
-the other (Ongaro's thesis, 4.1).
+Successive configurations differ by at most one voter, so their majorities always overlap (Ongaro's thesis, 4.1).
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ from kvstore.protocol.model import Member
 from kvstore.raft.model.fsm import EntryKind
 
 CONFIGURATION_FORMAT = 1
-# Far more than any useful cluster has. It limits the size of one entry.
+# Bounds the size of a MEMBERS entry. Far more than any practical cluster needs.
 MEMBERS_MAX = 64
 
 
 class MalformedConfiguration(Exception):
-    """The bytes do not hold a configuration."""
+    """The bytes are not a valid configuration."""
 
 
 class NewerConfiguration(Exception):
-    """The configuration has a format that this version does not know. A node that cannot read it cannot take part."""
+    """The configuration uses a newer, unsupported format, so this node cannot participate."""
 
 
 class Admission(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A leader's signature that a node got its vote in the configuration `number`. `signer` is the leader's key."""
+    """A leader's signed statement that a node became a voter in configuration `number`. `signer` is its public key."""
 
     number: int
     signer: bytes
@@ -58,16 +57,17 @@ class _Stored(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
-    """The beginning of a configuration of any format."""
+    """The prefix that all configuration formats share."""
 
     format: int
 
 
 class Configuration(msgspec.Struct, frozen=True, dict=True):
-    """The members, sorted by name.
+    """The members of a cluster, sorted by name.
 
-    `number` counts the configurations since the members' keys were first recorded; 0 before that. `cluster_id` is the
-    cluster that has recorded them. The changes below return only members. `proofs.certified` adds the rest.
+    `number` counts the configurations since keys were first recorded, and is 0 until then. `cluster_id` identifies the
+    cluster that recorded them. Methods that return a changed membership leave these fields and the credentials for
+    `proofs.certify` to fill in.
     """
 
     members: tuple[Member, ...] = ()
@@ -81,12 +81,12 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 
     @staticmethod
     def decode(payload: bytes) -> Configuration:
-        """Return the configuration that `encode` encoded. Raises `MalformedConfiguration`, `NewerConfiguration`."""
+        """Decode a configuration. Raises `MalformedConfiguration` or `NewerConfiguration`."""
         try:
             stored_format = msgspec.msgpack.decode(payload, type=_AnyFormat).format
             if stored_format > CONFIGURATION_FORMAT:
                 raise NewerConfiguration(
-                    f"configuration of format {stored_format}; this version knows {CONFIGURATION_FORMAT}"
+                    f"unsupported configuration format {stored_format}; this version supports {CONFIGURATION_FORMAT}"
                 )
             stored = msgspec.msgpack.decode(payload, type=_Stored)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -99,22 +99,21 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         return msgspec.msgpack.encode(stored)
 
     def within(self, cluster_id: str) -> Configuration:
-        """Return this configuration, without its keys if another cluster has recorded them."""
+        """Return this configuration, stripped of its keys if a different cluster recorded them."""
         return self if self.cluster_id == cluster_id else Configuration(self.members)
 
     def entry(self) -> bytes:
-        """Return the log entry that puts this configuration in force."""
+        """Encode this configuration as a log entry."""
         return bytes([EntryKind.MEMBERS]) + self.encode()
 
     def get(self, name: str) -> Member | None:
-        for member in self.members:  # each message asks this, and a generator would cost twice as much
+        for member in self.members:  # called for every message; a generator would be twice as slow
             if member.name == name:
                 return member
         return None
 
     def holds(self, name: str, node_id: str) -> bool:
-        """Return whether the member `name` has this node id. Another node may have had the name before, or
-        have it now."""
+        """Return whether a member has this name and node id. Names alone can be reused."""
         member = self.get(name)
         return member is not None and member.node_id == node_id
 
@@ -137,7 +136,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def quorum(self) -> int:
-        """The number of voters that make a majority."""
+        """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
 
     def has_quorum(self, names: Collection[str]) -> bool:
@@ -154,22 +153,22 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         if known is not None:
             if known.node_id and known.node_id != new.node_id:
                 raise Refused(
-                    f"member {new.name} is known with another node id (its data directory was lost or swapped): "
-                    f"remove it with `kvstore leave {new.name}`, then join again",
+                    f"member {new.name} is recorded with a different node id (its data directory was lost or "
+                    f"swapped): remove it with `kvstore leave {new.name}`, then join again",
                     code="node_identity_changed",
                 )
-            raise Refused(f"there is a member named {new.name} already; choose another name", code="member_exists")
+            raise Refused(f"a member named {new.name} already exists; choose another name", code="member_exists")
         if len(self.members) >= MEMBERS_MAX:
-            raise Refused(f"a cluster has at most {MEMBERS_MAX} members", code="invalid_request")
+            raise Refused(f"a cluster can have at most {MEMBERS_MAX} members", code="invalid_request")
         limits.check_member(new)
         self._check_addresses(new)
         return self._with(msgspec.structs.replace(new, voter=False))
 
     def _check_addresses(self, new: Member) -> None:
-        """Check that no other member uses the addresses, and that nodes and clients have different ones."""
+        """Check that the peer and client addresses differ, and that no other member uses them."""
         if new.peer_address == new.client_address:
             raise Refused(
-                f"{new.name} needs one address for nodes and another for clients; both are {new.peer_address}",
+                f"{new.name} needs separate peer and client addresses; both are {new.peer_address}",
                 code="invalid_request",
             )
         for member in self.members:
@@ -182,7 +181,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
                 )
 
     def promote(self, name: str, alive: Collection[str]) -> Configuration:
-        """Make a learner a voter. `alive`: the leader, and the members that it hears.
+        """Promote a learner to voter. `alive` contains the leader and the members in contact with it.
 
         Raises `Refused`: `member_unknown`, `not_learner`, `would_lose_quorum`.
         """
@@ -193,7 +192,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         """Return the learner of this name. Raises `Refused`: `member_unknown`, `not_learner`."""
         member = self._known(name)
         if member.voter:
-            raise Refused(f"{name} is a voter already", code="not_learner")
+            raise Refused(f"{name} is already a voter", code="not_learner")
         return member
 
     def remove(self, name: str, alive: Collection[str]) -> Configuration:
@@ -221,16 +220,16 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         member = self.get(name)
         if member is None:
             raise Refused(
-                f"there is no member named {name}; there are {', '.join(m.name for m in self.members)}",
+                f"there is no member named {name}; the members are {', '.join(m.name for m in self.members)}",
                 code="member_unknown",
             )
         return member
 
     def check_voter(self, name: str) -> None:
-        """Check that a node has a vote, and so can lead. Raises `Refused`: `member_unknown`, `not_voter`."""
+        """Check that `name` is a voter. Raises `Refused`: `member_unknown`, `not_voter`."""
         if not self._known(name).voter:
             raise Refused(
-                f"{name} is a learner, and cannot lead: give it a vote first with `kvstore member promote {name}`",
+                f"{name} is a learner and cannot become leader: promote it first with `kvstore member promote {name}`",
                 code="not_voter",
             )
 
@@ -239,8 +238,8 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         if not changed.has_quorum(alive):
             living = sorted(changed.voters & set(alive))
             raise Refused(
-                f"this would leave {len(living)} of {len(changed.voters)} voters alive ({', '.join(living)}), "
-                f"and a quorum is {changed.quorum}: bring back a node first",
+                f"this would leave {len(living)} of {len(changed.voters)} voters alive ({', '.join(living)}), but a "
+                f"quorum is {changed.quorum}: bring a node back online first",
                 code="would_lose_quorum",
             )
         return changed
@@ -249,12 +248,12 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 def newest_configuration(
     entries: Sequence[tuple[bytes, int, int]], applied: bytes, applied_at: tuple[int, int], initial: Iterable[Member]
 ) -> tuple[Configuration, tuple[int, int]]:
-    """Return the configuration in force, and the place (term, index) in the log since which it surely is.
+    """Return the current configuration, and a (term, index) from which it is known to be in effect.
 
-    It is the last one in the log, committed or not. If the log holds none, it is the state machine's: `applied`, as of
-    `applied_at`. If `applied` is empty, it is `initial`, with the place (0, 0).
+    This is the last MEMBERS entry in `entries`, committed or not. It defaults to the state machine's configuration
+    `applied` at `applied_at` or, if that is empty, to `initial` at (0, 0).
 
-    Costs O(entries). Entries of other kinds may be left out.
+    The search is linear, so callers may omit entries of other kinds.
     """
     for payload, index, term in reversed(entries):
         if payload[0] == EntryKind.MEMBERS:
@@ -265,10 +264,9 @@ def newest_configuration(
 def committed_configuration(
     entries: Sequence[tuple[bytes, int, int]], applied: bytes, applied_at: tuple[int, int], initial: Iterable[Member]
 ) -> tuple[Configuration, tuple[int, int]]:
-    """Return the newest configuration that is surely committed, like `newest_configuration`.
+    """Return the latest configuration known to be committed, in the same form as `newest_configuration`.
 
-    A leader makes a change only after the one before is committed. So of those that are not applied yet, only the last
-    is in doubt.
+    A change is proposed only after the previous one is committed, so only the last unapplied change is in doubt.
     """
     waiting = [entry for entry in entries if entry[1] > applied_at[1] and entry[0][0] == EntryKind.MEMBERS]
     return newest_configuration(waiting[:-1], applied, applied_at, initial)
