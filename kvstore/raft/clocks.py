@@ -15,15 +15,15 @@ from collections.abc import Set
 from typing import NamedTuple
 
 # Clocks within this tolerance are treated as equal. NTP keeps them closer than this.
-EQUAL_MS = 25
+TOLERANCE_MS = 25
 # With a longer round trip, a reading is too imprecise to be treated as equal to ours.
-_PROMPT_MS = 200
+_ROUND_TRIP_MAX_MS = 200
 # Bounds widen by this fraction of their age, which exceeds the drift of any monotonic clock.
 DRIFT = 0.01
 # How long an estimate is preferred to newer, less precise ones. A round's first reply may come from a faulty clock.
-_KEPT_MS = 2_500
+_PREFER_PRECISE_MS = 2_500
 # Estimates expire at this age, because the clocks or the voters may have changed.
-_VALID_MS = 5_000
+_ESTIMATE_TTL_MS = 5_000
 # Maximum number of rounds awaiting replies. A round starts every second, and on every new connection.
 _ROUNDS_MAX = 16
 
@@ -35,7 +35,7 @@ class Bounds(NamedTuple):
     high_ms: int
 
 
-class _Result(NamedTuple):
+class _Estimate(NamedTuple):
     """The result of a round. `at_ms` is monotonic; the other fields are wall clock offsets from it, in milliseconds."""
 
     at_ms: float
@@ -54,12 +54,12 @@ class Clocks:
         self._name = name
         self.voters: Set[str] = frozenset()
         self._rounds: dict[int, dict[str, tuple[float, float]]] = {}
-        self._result: _Result | None = None
+        self._estimate: _Estimate | None = None
 
-    def begin_round(self, now: float, wall_ms: int) -> int:
+    def start_round(self, now: float, wall_ms: int) -> int:
         """Start a round and return its id: the monotonic time in microseconds, so that restarts do not reuse ids."""
-        round_id, own = int(now * 1e6), wall_ms - now * 1000
-        self._rounds.setdefault(round_id, {self._name: (own, own)})
+        round_id, own_offset = int(now * 1e6), wall_ms - now * 1000
+        self._rounds.setdefault(round_id, {self._name: (own_offset, own_offset)})
         if len(self._rounds) > _ROUNDS_MAX:
             del self._rounds[next(iter(self._rounds))]
         return round_id
@@ -69,22 +69,24 @@ class Clocks:
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:
             return
-        at_ms, own = round_id / 1000, readings[self._name][0]
+        at_ms, own_offset = round_id / 1000, readings[self._name][0]
         low, high = wall_ms - now * 1000, wall_ms - at_ms
-        is_equal = high - low <= _PROMPT_MS and low - EQUAL_MS <= own <= high + EQUAL_MS
-        readings[peer] = (own, own) if is_equal else (low, high)
+        is_equal = high - low <= _ROUND_TRIP_MAX_MS and low - TOLERANCE_MS <= own_offset <= high + TOLERANCE_MS
+        readings[peer] = (own_offset, own_offset) if is_equal else (low, high)
         votes = [reading for name, reading in readings.items() if name in self.voters]
         majority = len(self.voters) // 2 + 1
         if len(votes) < majority:
             return
         low = sorted(vote[0] for vote in votes)[-majority]
         high = sorted(vote[1] for vote in votes)[majority - 1]
-        old = self._result
-        if old is not None:
-            age_ms = at_ms - old.at_ms
-            if age_ms < 0 or (age_ms < _KEPT_MS and high - low > old.high - old.low + 2 * DRIFT * age_ms):
+        previous = self._estimate
+        if previous is not None:
+            age_ms = at_ms - previous.at_ms
+            if age_ms < 0 or (
+                age_ms < _PREFER_PRECISE_MS and high - low > previous.high - previous.low + 2 * DRIFT * age_ms
+            ):
                 return
-        self._result = _Result(at_ms, low, high, own)
+        self._estimate = _Estimate(at_ms, low, high, own_offset)
 
     def bounds(self, now: float, wall_ms: int) -> Bounds | None:
         """Return the bounds of the real time, or None if no majority has responded recently.
@@ -93,14 +95,14 @@ class Clocks:
         """
         if len(self.voters) == 1 and self._name in self.voters:
             return Bounds(wall_ms, wall_ms)
-        result, now_ms = self._result, now * 1000
-        if result is None or now_ms - result.at_ms > _VALID_MS:
+        estimate, now_ms = self._estimate, now * 1000
+        if estimate is None or now_ms - estimate.at_ms > _ESTIMATE_TTL_MS:
             return None
-        drift_ms = (now_ms - result.at_ms) * DRIFT
-        low_ms, high_ms = now_ms + result.low - drift_ms, now_ms + result.high + drift_ms
-        if high_ms - EQUAL_MS <= wall_ms <= low_ms + EQUAL_MS:
+        drift_ms = (now_ms - estimate.at_ms) * DRIFT
+        low_ms, high_ms = now_ms + estimate.low - drift_ms, now_ms + estimate.high + drift_ms
+        if high_ms - TOLERANCE_MS <= wall_ms <= low_ms + TOLERANCE_MS:
             return Bounds(wall_ms, wall_ms)
-        if wall_ms > now_ms + result.own + drift_ms + EQUAL_MS:
+        if wall_ms > now_ms + estimate.own + drift_ms + TOLERANCE_MS:
             # This clock has jumped since the round. The others may have too, for example if their host was suspended.
             high_ms = max(high_ms, wall_ms)
         return Bounds(int(low_ms), int(high_ms) + 1)

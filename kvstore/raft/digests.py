@@ -21,11 +21,11 @@ class Digests:
             self.own = digest
         else:
             self._peers[peer] = digest
-        before = set(self.differing)
-        for name, theirs in self._peers.items():
-            if self.own is not None and theirs.index == self.own.index:
-                (self.differing.discard if theirs.digest == self.own.digest else self.differing.add)(name)
-        return sorted(self.differing - before)
+        already_differing = set(self.differing)
+        for name, peer_digest in self._peers.items():
+            if self.own is not None and peer_digest.index == self.own.index:
+                (self.differing.discard if peer_digest.digest == self.own.digest else self.differing.add)(name)
+        return sorted(self.differing - already_differing)
 
     def set_members(self, names: Collection[str]) -> None:
         """Forget the nodes that are no longer members."""

@@ -23,12 +23,23 @@ class Elections:
     """One node's view of elections. All times are monotonic seconds."""
 
     __slots__ = (
-        "_rng", "_granted_term", "_max_s", "_min_s", "_pre_votes", "_started_at", "_vote_term", "_votes",
-        "deadline", "heard_at", "pre_vote_term", "sync_s", "transfer_term",
+        "_granted_term",
+        "_max_s",
+        "_min_s",
+        "_pre_votes",
+        "_rng",
+        "_started_at",
+        "_vote_term",
+        "_votes",
+        "deadline",
+        "heard_at",
+        "pre_vote_term",
+        "sync_s",
+        "transfer_term",
     )  # fmt: skip
 
-    def __init__(self, chance: RandomSource, min_s: float, max_s: float, now: float) -> None:
-        self._chance = chance
+    def __init__(self, rng: RandomSource, min_s: float, max_s: float, now: float) -> None:
+        self._rng = rng
         self._min_s = min_s
         self._max_s = max_s
         self._started_at = now
@@ -46,28 +57,28 @@ class Elections:
     def postpone(self, now: float) -> None:
         """Restart the election timer with a new random timeout."""
         spread_s = self._max_s - self._min_s + 2 * self.sync_s
-        self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._chance.random()
+        self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._rng.random()
 
-    def granted_pre_vote(self, next_term: int, now: float) -> None:
+    def on_pre_vote_granted(self, next_term: int, now: float) -> None:
         """Give the candidate time to sync, but only once per term, so that it cannot delay this node indefinitely."""
         if next_term > self._granted_term:
             self._granted_term, self.deadline = next_term, max(self.deadline, now + 2 * self.sync_s)
 
-    def heard_leader(self, now: float) -> None:
+    def on_leader_contact(self, now: float) -> None:
         """Record a message from the current term's leader."""
         self.heard_at = now
         self.pre_vote_term = 0
         self.postpone(now)
 
-    def lost_leader(self, now: float) -> None:
+    def on_leader_disconnected(self, now: float) -> None:
         """Bring the election forward, because a broken connection suggests that the leader has died.
 
         If only this node lost the connection, the others still hear from the leader and deny the pre-vote.
         """
         self.heard_at = -math.inf
-        self.deadline = min(self.deadline, now + self._min_s * (0.1 + 0.4 * self._chance.random()))
+        self.deadline = min(self.deadline, now + self._min_s * (0.1 + 0.4 * self._rng.random()))
 
-    def heard_of_late(self, now: float) -> bool:
+    def has_leader_contact(self, now: float) -> bool:
         """Return whether a leader has been in contact within the maximum election timeout."""
         return now - self.heard_at <= self._max_s
 
@@ -75,7 +86,7 @@ class Elections:
         """Return whether to deny votes, because a leader was recently in contact or this node has only just started."""
         return now - self.heard_at < self._min_s or now - self._started_at < self._min_s
 
-    def begin_pre_vote(self, next_term: int, own_name: str, now: float) -> None:
+    def start_pre_vote(self, next_term: int, own_name: str, now: float) -> None:
         self.pre_vote_term = next_term
         self._pre_votes = {own_name}
         self.postpone(now)
@@ -90,7 +101,7 @@ class Elections:
     def end_pre_vote(self) -> None:
         self.pre_vote_term = 0
 
-    def first_vote(self, term: int, voter: str) -> bool:
+    def record_vote(self, term: int, voter: str) -> bool:
         """Record a vote, and return False if it is a duplicate."""
         if term != self._vote_term:
             self._vote_term = term

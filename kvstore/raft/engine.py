@@ -65,20 +65,20 @@ NOTICE_DELAY_S = 0.005
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 
 
-class PickleRefused(Exception):
+class PickleDisabled(Exception):
     """The engine tried to pickle or unpickle something. This must never happen with our entries."""
 
 
-class _RefusingCodec:
+class _DisabledPickle:
     """A replacement for the pickle module that always raises."""
 
     @staticmethod
     def loads(_data: object) -> Any:
-        raise PickleRefused("loads")
+        raise PickleDisabled("loads")
 
     @staticmethod
     def dumps(_value: object, _protocol: object = None) -> bytes:
-        raise PickleRefused("dumps")
+        raise PickleDisabled("dumps")
 
 
 class _Node(str, Node):  # type: ignore[misc]
@@ -87,14 +87,14 @@ class _Node(str, Node):  # type: ignore[misc]
     id = property(attrgetter("_id"))
 
 
-class _NoPoller:
+class _NullPoller:
     """A no-op poller, because the engine has no sockets."""
 
     def poll(self, _timeout: float) -> None:
         return
 
 
-class _Proposed(deque[tuple[bytes, None]]):
+class _CommandQueue(deque[tuple[bytes, None]]):
     """A replacement for the engine's command queue, without its lock or callbacks."""
 
     def get_nowait(self) -> tuple[bytes, None]:
@@ -103,7 +103,7 @@ class _Proposed(deque[tuple[bytes, None]]):
         return self.popleft()
 
 
-class _NoSerializer:
+class _NullSerializer:
     """A no-op replacement for the engine's snapshot serialiser."""
 
     def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
@@ -116,9 +116,9 @@ class _NoSerializer:
 class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
     """Adapts `Wal` to the engine's journal interface."""
 
-    def __init__(self, wal: Wal, changed: Callable[[], None]) -> None:
+    def __init__(self, wal: Wal, members_changed: Callable[[], None]) -> None:
         self._wal = wal
-        self._members_changed = changed
+        self._members_changed = members_changed
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self._wal.append(command, idx, term)
@@ -155,7 +155,7 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
         return
 
 
-def _journal_of(wal: Wal, members_changed: Callable[[], None]) -> _WalJournal:
+def _create_journal(wal: Wal, members_changed: Callable[[], None]) -> _WalJournal:
     """Create a journal whose reads bypass Python code, because the engine reads about 20 times per entry.
 
     Special methods are looked up on the class, so each log needs its own subclass.
@@ -192,7 +192,7 @@ def _compiled_module() -> tuple[ModuleSpec, CodeType]:
     return spec, code
 
 
-def _private_copy() -> ModuleType:
+def _load_private_module() -> ModuleType:
     """Return a fresh copy of the engine's module, whose globals can safely be replaced."""
     spec, code = _compiled_module()
     module = importlib.util.module_from_spec(spec)
@@ -230,26 +230,26 @@ class Engine:
         self.wal = wal
         self._clock = clock
         self._node = functools.cache(_Node)
-        self._proposed = _Proposed()
+        self._command_queue = _CommandQueue()
         self._heartbeat_s = heartbeat_s
-        self._count_at = -math.inf  # when a leader must next recompute its commit index and check its quorum
+        self._quorum_check_at = -math.inf  # when a leader must next recompute its commit index and check its quorum
         self._notice_at = -math.inf  # when the latest commit notice is due
         self._sent_index = 0  # the newest entry that was sent to any peer
         self._fastest: list[Node] = []  # the voters that have acknowledged it, fastest first
         self._sent_to_all_index = 0
-        self._race_at = -math.inf  # when to send an entry to all peers again, to find the fastest
+        self._next_broadcast_at = -math.inf  # when to send an entry to all peers again, to find the fastest
         self._skipped: set[Node] = set()  # the peers whose appends are currently deferred
-        module = _private_copy()
-        replaced = {
-            "createJournal": lambda _file: _journal_of(wal, members_changed),
-            "createPoller": lambda _kind: _NoPoller(),
+        module = _load_private_module()
+        overrides = {
+            "createJournal": lambda _file: _create_journal(wal, members_changed),
+            "createPoller": lambda _kind: _NullPoller(),
             "monotonicTime": clock.monotonic,
-            "pickle": _RefusingCodec,
+            "pickle": _DisabledPickle,
             "random": SimpleNamespace(random=lambda: 0.0),  # only used for deadlines, which we overwrite
             "PIPE_NOTIFIER_ENABLED": False,  # each engine would leak two descriptors (fault 20)
         }
-        assert replaced.keys() <= vars(module).keys(), "pysyncobj lacks a global that kvstore replaces"
-        vars(module).update(replaced)
+        assert overrides.keys() <= vars(module).keys(), "pysyncobj lacks a global that kvstore replaces"
+        vars(module).update(overrides)
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=False,
@@ -266,25 +266,25 @@ class Engine:
         self._core = core = module.SyncObj(
             self._node(name), [], conf, transport=_EmittingTransport(emit), nodeClass=Node
         )
-        core._SyncObj__serializer = _NoSerializer()
-        core._SyncObj__commandsQueue = self._proposed
+        core._SyncObj__serializer = _NullSerializer()
+        core._SyncObj__commandsQueue = self._command_queue
         core._SyncObj__tryLogCompaction = lambda: None
-        core._SyncObj__applyLogEntries = self._note_commit
+        core._SyncObj__applyLogEntries = self._on_commit
         self._send_to_connected = core._SyncObj__sendAppendEntries
         core._SyncObj__sendAppendEntries = self._send_appends
         core._SyncObj__needLoadDumpFile = False
         core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex = max(1, applied_index)
         core._SyncObj__raftElectionDeadline = math.inf
 
-    def _note_commit(self) -> bool:
+    def _on_commit(self) -> bool:
         """Schedule a notice if the commit index has advanced. Return False, so that pysyncobj does not send one now."""
         core = self._core
         if core._SyncObj__raftLastApplied < core._SyncObj__raftCommitIndex:
             core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex
-            self._notify_soon()
+            self._schedule_notice()
         return False
 
-    def _notify_soon(self) -> None:
+    def _schedule_notice(self) -> None:
         self._notice_at = min(self.next_heartbeat, self._clock.monotonic() + NOTICE_DELAY_S)
         self._core._SyncObj__newAppendEntriesTime = self._notice_at
 
@@ -292,25 +292,25 @@ class Engine:
         """Send missing entries or a heartbeat to each peer whose append cannot be deferred."""
         connected: set[Node] = self._core._SyncObj__connectedNodes
         last_index = self.wal.last_index
-        self._skipped = self._not_needed() if last_index != self._sent_index else set()
+        self._skipped = self._deferrable_peers() if last_index != self._sent_index else set()
         if last_index != self._sent_index:
             self._sent_index, self._fastest = last_index, []
         connected -= self._skipped
         self._send_to_connected()
         if self._skipped:
             connected |= self._skipped
-            self._notify_soon()
+            self._schedule_notice()
         else:
             self._sent_to_all_index = last_index
 
-    def _not_needed(self) -> set[Node]:
+    def _deferrable_peers(self) -> set[Node]:
         """Return the peers that can receive the new entry later, which excludes any that are catching up."""
         core, now = self._core, self._clock.monotonic()
         connected, next_indexes = core._SyncObj__connectedNodes, core._SyncObj__raftNextIndex
-        needed = (len(core._SyncObj__otherNodes) + 1) // 2
-        fastest = self._fastest[:needed]
-        if now >= self._race_at or not 0 < len(fastest) == needed or not connected.issuperset(fastest):
-            self._race_at = now + NOTICE_DELAY_S
+        acks_needed = (len(core._SyncObj__otherNodes) + 1) // 2
+        fastest = self._fastest[:acks_needed]
+        if now >= self._next_broadcast_at or not 0 < len(fastest) == acks_needed or not connected.issuperset(fastest):
+            self._next_broadcast_at = now + NOTICE_DELAY_S
             return set()
         return {node for node in connected.difference(fastest) if next_indexes.get(node, 0) > self._sent_to_all_index}
 
@@ -354,28 +354,28 @@ class Engine:
     def set_members(self, voters: Collection[str], learners: Collection[str]) -> None:
         """Set the other members. Learners map to pysyncobj's read-only nodes, which never count towards a quorum."""
         core = self._core
-        voting = {self._node(name) for name in voters if name != self.name}
-        learning = {self._node(name) for name in learners if name != self.name}
-        known: dict[Node, int] = core._SyncObj__raftNextIndex
-        for node in known.keys() - voting - learning:
-            known.pop(node, None)
+        voter_nodes = {self._node(name) for name in voters if name != self.name}
+        learner_nodes = {self._node(name) for name in learners if name != self.name}
+        next_indexes: dict[Node, int] = core._SyncObj__raftNextIndex
+        for node in next_indexes.keys() - voter_nodes - learner_nodes:
+            next_indexes.pop(node, None)
             core._SyncObj__raftMatchIndex.pop(node, None)
         now = self._clock.monotonic()
-        for node in voting | learning:
-            known.setdefault(node, self.wal.last_index + 1)
+        for node in voter_nodes | learner_nodes:
+            next_indexes.setdefault(node, self.wal.last_index + 1)
             core._SyncObj__raftMatchIndex.setdefault(node, 0)
             # A new voter gets a full timeout to respond before the leader counts it as missing.
             core._SyncObj__lastResponseTime.setdefault(node, now)
-        core._SyncObj__otherNodes = voting
-        core._SyncObj__readonlyNodes = learning
-        self._count_at = self._race_at = -math.inf
+        core._SyncObj__otherNodes = voter_nodes
+        core._SyncObj__readonlyNodes = learner_nodes
+        self._quorum_check_at = self._next_broadcast_at = -math.inf
 
     def set_connected(self, peer: str, connected: bool) -> None:
         """Enable or disable sending to a peer."""
         nodes: set[Node] = self._core._SyncObj__connectedNodes
         (nodes.add if connected else nodes.discard)(self._node(peer))
 
-    def heard_from(self, peer: str) -> None:
+    def mark_alive(self, peer: str) -> None:
         """Mark a peer as alive without an acknowledgement, for example while it receives a snapshot."""
         self._core._SyncObj__lastResponseTime[self._node(peer)] = self._clock.monotonic()
 
@@ -400,16 +400,16 @@ class Engine:
         in flight (fault 2). Pass `is_fresh=False` for a replayed acknowledgement, which does not prove liveness.
         """
         core, node = self._core, self._node(peer)
-        next_indexes, heard = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime
-        before, heard_at = next_indexes.get(node, 0), heard.get(node)
+        next_indexes, response_times = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime
+        old_next_index, last_response_at = next_indexes.get(node, 0), response_times.get(node)
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": not success, "success": success}
         core._SyncObj__onMessageReceived(node, message)
-        if not is_news and heard_at is not None:
-            heard[node] = heard_at
-        if success and before > next_indexes.get(node, 0):
-            next_indexes[node] = before
+        if not is_news and last_response_at is not None:
+            response_times[node] = last_response_at
+        if success and old_next_index > next_indexes.get(node, 0):
+            next_indexes[node] = old_next_index
         if success and next_index > core._SyncObj__raftCommitIndex + 1:
-            self._count_at = -math.inf
+            self._quorum_check_at = -math.inf
         has_newest = success and next_index > self._sent_index
         if has_newest and node in core._SyncObj__otherNodes and node not in self._fastest:
             self._fastest.append(node)
@@ -430,20 +430,20 @@ class Engine:
 
     def queue_proposal(self, entry: bytes) -> None:
         """Queue `entry` for the next tick, which appends it if this node is still the leader."""
-        self._proposed.append((entry, None))
+        self._command_queue.append((entry, None))
 
     def drop_proposals(self) -> None:
         """Drop the proposals that the last tick did not append, which pysyncobj would forward to a later leader."""
-        self._proposed.clear()
+        self._command_queue.clear()
 
     def tick(self, *, campaign: bool = False) -> None:
         """Advance the commit index and send what is due. With `campaign`, start an election first."""
         core = self._core
         if not (campaign or self._has_work()):
-            if self._proposed:
+            if self._command_queue:
                 core._checkCommandsToApply()  # the last phase of a tick, which appends and sends proposals
             return
-        self._count_at = self._clock.monotonic() + self._heartbeat_s
+        self._quorum_check_at = self._clock.monotonic() + self._heartbeat_s
         core._SyncObj__raftElectionDeadline = 0 if campaign else math.inf
         core.doTick(0)
         core._SyncObj__raftElectionDeadline = math.inf
@@ -456,4 +456,4 @@ class Engine:
         if not core._SyncObj__otherNodes and self.commit_index < self.wal.last_index:
             return True  # a sole voter needs no acknowledgements
         now = self._clock.monotonic()
-        return now > self._count_at or (now > core._SyncObj__newAppendEntriesTime and not self._proposed)
+        return now > self._quorum_check_at or (now > core._SyncObj__newAppendEntriesTime and not self._command_queue)

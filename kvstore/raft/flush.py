@@ -24,17 +24,17 @@ from kvstore.system.env import Environment, Log
 LOG_TAIL_BYTES = 64 * 1024 * 1024
 
 
-def remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
+def background_remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
     """Return a function that removes old log segments in a thread, because freeing their space takes milliseconds."""
 
-    def removed(_result: None, error: BaseException | None) -> None:
+    def on_removed(_result: None, error: BaseException | None) -> None:
         if error is not None:
             log.warning("could not remove old log segments; will retry at the next start", error=str(error))
 
-    return lambda remove: env.scheduler.run_in_thread(remove, removed)
+    return lambda remove: env.scheduler.run_in_thread(remove, on_removed)
 
 
-def first_share(config: RaftConfig) -> float:
+def first_flush_share(config: RaftConfig) -> float:
     """Return the fraction of the threshold at which this node first flushes: 1/3, 2/3 or 1 in a cluster of three."""
     names = sorted({config.name, *(member.name for member in config.members)})
     return (names.index(config.name) + 1) / len(names)
@@ -49,13 +49,13 @@ class StateFlush:
     """
 
     __slots__ = (
-        "_done",
-        "_has_more_to_drop",
-        "_env",
-        "_on_error",
-        "_first_share",
         "_compact_to",
+        "_done",
+        "_env",
+        "_first_share",
+        "_has_more_to_drop",
         "_lowest_needed",
+        "_on_error",
         "_saved_members",
         "_share",
         "_wal",
@@ -69,54 +69,54 @@ class StateFlush:
         env: Environment,
         config: RaftConfig,
         wal: Wal,
-        saved: SavedMembers,
+        saved_members: SavedMembers,
         lowest_needed: Callable[[int], int],
-        failed: Callable[[BaseException], None],
+        on_error: Callable[[BaseException], None],
     ) -> None:
         self._env = env
-        self._share = self._first_share = first_share(config)
+        self._share = self._first_share = first_flush_share(config)
         self._wal = wal
-        self._saved = saved
+        self._saved_members = saved_members
         self._lowest_needed = lowest_needed
-        self._failed = failed
+        self._on_error = on_error
         self._done: asyncio.Event | None = None
-        self._kept_below = 0  # the last flushed index, while entries below it remain to be dropped
-        self._drops_more = False  # the last compaction stopped at its batch limit
+        self._compact_to = 0  # the last flushed index, while entries below it remain to be dropped
+        self._has_more_to_drop = False  # the last compaction stopped at its batch limit
         self.running = False
         self.began_at = math.inf  # when the running flush started, in monotonic seconds
         self.is_wanted = False  # set to flush before the threshold is reached
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due, and drop retained entries that peers no longer need."""
-        if self._kept_below:
-            needed = self._lowest_needed(self._kept_below)
-            if self._drops_more or needed == self._kept_below:
-                self._drops_more = self._wal.drop_before(needed, LOG_TAIL_BYTES)
-                if needed == self._kept_below and not self._drops_more:
-                    self._kept_below = 0
+        if self._compact_to:
+            needed = self._lowest_needed(self._compact_to)
+            if self._has_more_to_drop or needed == self._compact_to:
+                self._has_more_to_drop = self._wal.drop_before(needed, LOG_TAIL_BYTES)
+                if needed == self._compact_to and not self._has_more_to_drop:
+                    self._compact_to = 0
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
             self._share = self._first_share if self.is_wanted else 1.0  # stagger again after a requested flush
             self.is_wanted = False
             self.running, self.began_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
-            self._env.scheduler.run_in_thread(partial(self._flush, machine, applied), self._ended)
+            self._env.scheduler.run_in_thread(partial(self._flush, machine, applied), self._on_flush_done)
 
     def _flush(self, machine: StateMachine, applied: Checkpoint) -> int:
         index = machine.flush()
-        self._saved.save(applied)
+        self._saved_members.save(applied)
         return index
 
-    def _ended(self, index: int, error: BaseException | None) -> None:
+    def _on_flush_done(self, index: int, error: BaseException | None) -> None:
         self.running, self.began_at = False, math.inf
         if self._done is not None:
             self._done.set()
         elif error is not None:
-            self._failed(error)
+            self._on_error(error)
         else:
             needed = self._lowest_needed(index)
-            self._drops_more = self._wal.drop_before(needed, LOG_TAIL_BYTES)
+            self._has_more_to_drop = self._wal.drop_before(needed, LOG_TAIL_BYTES)
             self._wal.unload_before(index)
-            self._kept_below = index if needed < index or self._drops_more else 0
+            self._compact_to = index if needed < index or self._has_more_to_drop else 0
 
     async def finish(self) -> None:
         """Wait for a running flush, and discard its outcome."""

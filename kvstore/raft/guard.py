@@ -138,15 +138,15 @@ class Guard:
         self.elections = elections
         self.members = Configuration()
         self.applied_members = Configuration()
-        self.applied_last = (0, 0)
+        self.last_applied = (0, 0)
         self.was_member = False
         self.lag = Lag()
         self.dropped: Counter[str] = Counter()
         self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
-        self._refused: dict[str, int] = {}  # each peer's lowest rejected index since its last acknowledgement
-        self._doubted_at: dict[str, float] = {}  # when each peer started rejecting acknowledged entries
-        self._leader_of: tuple[int, str] = (0, "")
+        self._rejected: dict[str, int] = {}  # each peer's lowest rejected index since its last acknowledgement
+        self._loss_suspected_at: dict[str, float] = {}  # when each peer started rejecting acknowledged entries
+        self._term_leader: tuple[int, str] = (0, "")
         self._handlers: dict[type, Callable[..., list[Action]]] = {
             AppendEntries: self._append_entries,
             AppendReply: self._append_reply,
@@ -169,9 +169,9 @@ class Guard:
 
         If a name now belongs to a different node, discard its acknowledgements, because the new log may be empty.
         """
-        for name in self._heard_at.keys() | self._acked.keys() | self._refused.keys():
-            before, now = self.members.get(name), members.get(name)
-            if before is None or now is None or (before.node_id and before.node_id != now.node_id):
+        for name in self._heard_at.keys() | self._acked.keys() | self._rejected.keys():
+            old, new = self.members.get(name), members.get(name)
+            if old is None or new is None or (old.node_id and old.node_id != new.node_id):
                 self._acked.pop(name, None)
                 self.peer_up(name)
                 self._heard_at.pop(name, None)
@@ -192,113 +192,124 @@ class Guard:
 
     # --- log replication, as a follower -------------------------------------------------------------------------------
 
-    def _append_entries(self, peer: str, m: AppendEntries, now: float) -> list[Action]:
+    def _append_entries(self, peer: str, request: AppendEntries, now: float) -> list[Action]:
         engine, log = self.engine, self.log
-        if m.term < engine.term:
+        if request.term < engine.term:
             return [Send(peer, TermNotice(engine.term))]
-        if not _well_formed(m):
+        if not _is_well_formed(request):
             return self._drop("malformed")
-        if not self._is_the_leader(peer, m.term):
+        if not self._accept_leader(peer, request.term):
             return self._drop("two_leaders")
-        self.lag.heard_append(m.commit_index, self.applied_last[1], self.elections.heard_at)
-        self.elections.heard_leader(now)
+        self.lag.on_append(request.commit_index, self.last_applied[1], self.elections.heard_at)
+        self.elections.on_leader_contact(now)
         commit = engine.commit_index
-        previous, entries = m.prev_index, m.entries
-        end = previous + len(entries)
-        if previous < commit:
+        prev_index, entries = request.prev_index, request.entries
+        end = prev_index + len(entries)
+        if prev_index < commit:
             # Committed entries match the log of every later leader, including those that we have compacted.
             if end < commit:
-                return self._heartbeat(peer, m, end, end + 1, True)
-            if end > previous and entries[commit - previous - 1][0] != log.term_at(commit):
-                raise SafetyViolation(f"{peer} sent a conflicting entry for committed index {commit} in term {m.term}")
-            entries = entries[commit - previous :]
-            previous = commit
-        elif previous > log.last_index:
-            return self._heartbeat(peer, m, commit, log.last_index + 1, False)
-        elif log.term_at(previous) != m.prev_term:
-            if previous == commit:
-                raise SafetyViolation(f"{peer} claims conflicting term {m.prev_term} for committed entry {commit}")
-            return self._heartbeat(peer, m, commit, commit + 1, False)
+                return self._heartbeat(peer, request, end, end + 1, True)
+            if end > prev_index and entries[commit - prev_index - 1][0] != log.term_at(commit):
+                raise SafetyViolation(
+                    f"{peer} sent a conflicting entry for committed index {commit} in term {request.term}"
+                )
+            entries = entries[commit - prev_index :]
+            prev_index = commit
+        elif prev_index > log.last_index:
+            return self._heartbeat(peer, request, commit, log.last_index + 1, False)
+        elif log.term_at(prev_index) != request.prev_term:
+            if prev_index == commit:
+                raise SafetyViolation(
+                    f"{peer} claims conflicting term {request.prev_term} for committed entry {commit}"
+                )
+            return self._heartbeat(peer, request, commit, commit + 1, False)
         matched = 0
         for term, _ in entries:
-            if log.term_at(previous + matched + 1) != term:
+            if log.term_at(prev_index + matched + 1) != term:
                 break
             matched += 1
-        previous += matched
+        prev_index += matched
         if matched == len(entries):
-            return self._heartbeat(peer, m, previous, previous + 1, True)
-        new = [(payload, previous + 1 + at, term) for at, (term, payload) in enumerate(entries[matched:])]
-        previous_term = log.term_at(previous)
-        assert previous_term is not None
-        assert previous >= commit
+            return self._heartbeat(peer, request, prev_index, prev_index + 1, True)
+        new_entries = [
+            (payload, prev_index + 1 + offset, term) for offset, (term, payload) in enumerate(entries[matched:])
+        ]
+        prev_term = log.term_at(prev_index)
+        assert prev_term is not None
+        assert prev_index >= commit
         message = {
             "type": "append_entries",
-            "term": m.term,
-            "commit_index": min(m.commit_index, end),
-            "prevLogIdx": previous,
-            "prevLogTerm": previous_term,
-            "entries": new,
+            "term": request.term,
+            "commit_index": min(request.commit_index, end),
+            "prevLogIdx": prev_index,
+            "prevLogTerm": prev_term,
+            "entries": new_entries,
         }
-        return [Deliver(peer, message), Send(peer, AppendReply(m.term, end + 1, True))]
+        return [Deliver(peer, message), Send(peer, AppendReply(request.term, end + 1, True))]
 
-    def _heartbeat(self, peer: str, m: AppendEntries, proven: int, next_index: int, success: bool) -> list[Action]:
+    def _heartbeat(
+        self, peer: str, request: AppendEntries, verified_index: int, next_index: int, success: bool
+    ) -> list[Action]:
         """Deliver an empty append at the end of the log, where the engine cannot truncate anything, and reply."""
         message = {
             "type": "append_entries",
-            "term": m.term,
-            "commit_index": min(m.commit_index, proven),
+            "term": request.term,
+            "commit_index": min(request.commit_index, verified_index),
             "prevLogIdx": self.log.last_index,
             "prevLogTerm": self.log.last_term,
             "entries": [],
         }
-        return [Deliver(peer, message), Send(peer, AppendReply(m.term, next_index, success))]
+        return [Deliver(peer, message), Send(peer, AppendReply(request.term, next_index, success))]
 
-    def _is_the_leader(self, peer: str, term: int) -> bool:
-        if self._leader_of[0] < term and not (self.engine.is_leader and self.engine.term == term):
-            self._leader_of = (term, peer)
-        return self._leader_of == (term, peer)
+    def _accept_leader(self, peer: str, term: int) -> bool:
+        if self._term_leader[0] < term and not (self.engine.is_leader and self.engine.term == term):
+            self._term_leader = (term, peer)
+        return self._term_leader == (term, peer)
 
     # --- log replication, as the leader -------------------------------------------------------------------------------
 
-    def heard_since(self, then: float) -> set[str]:
+    def heard_since(self, since: float) -> set[str]:
         """Return the peers that have responded in this term since the given time."""
-        return {peer for peer, at in self._heard_at.items() if at >= then}
+        return {peer for peer, heard_at in self._heard_at.items() if heard_at >= since}
 
     def acknowledged(self, peer: str) -> int:
         """Return the last index that a peer has acknowledged in this term, even if the leader has not synced it."""
         return self._acked.get(peer, 0)
 
-    def _append_reply(self, peer: str, m: AppendReply, now: float) -> list[Action]:
+    def _append_reply(self, peer: str, reply: AppendReply, now: float) -> list[Action]:
         engine = self.engine
-        if m.term > engine.term:
-            return [AdoptTerm(m.term)]
-        if m.term != engine.term or not engine.is_leader:
+        if reply.term > engine.term:
+            return [AdoptTerm(reply.term)]
+        if reply.term != engine.term or not engine.is_leader:
             return self._drop("stale_acknowledgement")
         if self.members.get(peer) is None:
             return self._drop("not_a_member")
-        if not 1 <= m.next_index <= self.log.last_index + 1:
+        if not 1 <= reply.next_index <= self.log.last_index + 1:
             return self._drop("malformed")
         self._heard_at[peer] = now
-        if not m.success:
-            if m.next_index <= self.acknowledged(peer) and now - self._doubted_at.setdefault(peer, now) > LOST_AFTER_S:
-                del self._acked[peer], self._doubted_at[peer]
-                self._refused[peer] = m.next_index
-                return [ForgetAcks(peer), DeliverAck(peer, m.next_index, False)]
+        if not reply.success:
+            if (
+                reply.next_index <= self.acknowledged(peer)
+                and now - self._loss_suspected_at.setdefault(peer, now) > LOST_AFTER_S
+            ):
+                del self._acked[peer], self._loss_suspected_at[peer]
+                self._rejected[peer] = reply.next_index
+                return [ForgetAcks(peer), DeliverAck(peer, reply.next_index, False)]
             # Act on a rejection only if it lowers the index. When the first of several in-flight appends is rejected
             # for a conflict, the rest are rejected for the gap before them, and must not undo the first rejection. A
             # stale rejection never rewinds past entries that the peer has acknowledged.
-            next_index = max(m.next_index, self._acked.get(peer, 0) + 1)
-            if self._refused.get(peer, next_index + 1) <= next_index:
+            next_index = max(reply.next_index, self._acked.get(peer, 0) + 1)
+            if self._rejected.get(peer, next_index + 1) <= next_index:
                 return [DeliverAck(peer, engine.match_index(peer) + 1, True)]
-            self._refused[peer] = next_index
+            self._rejected[peer] = next_index
             return [DeliverAck(peer, next_index, False)]
-        self._refused.pop(peer, None)
-        self._doubted_at.pop(peer, None)
-        acked = max(self._acked.get(peer, 0), m.next_index - 1)
+        self._rejected.pop(peer, None)
+        self._loss_suspected_at.pop(peer, None)
+        acked = max(self._acked.get(peer, 0), reply.next_index - 1)
         self._acked[peer] = acked
         return [DeliverAck(peer, min(acked, self.log.durable_index) + 1, True)]
 
-    def raise_acks(self) -> list[Action]:
+    def replay_capped_acks(self) -> list[Action]:
         """Return the acknowledgements that were capped at the durable index, which has since advanced."""
         if not self.engine.is_leader:
             return []
@@ -311,44 +322,44 @@ class Guard:
 
     def peer_up(self, peer: str) -> None:
         """Forget a reconnected peer's rejections, because our response to the last one may have been lost."""
-        self._refused.pop(peer, None)
-        self._doubted_at.pop(peer, None)
+        self._rejected.pop(peer, None)
+        self._loss_suspected_at.pop(peer, None)
 
     def term_changed(self) -> None:
         """Discard the previous term's acknowledgements."""
         self._acked.clear()
-        self._refused.clear()
-        self._doubted_at.clear()
+        self._rejected.clear()
+        self._loss_suspected_at.clear()
         self._heard_at.clear()
 
     # --- elections ----------------------------------------------------------------------------------------------------
 
-    def _request_vote(self, peer: str, m: RequestVote, now: float) -> list[Action]:
+    def _request_vote(self, peer: str, request: RequestVote, now: float) -> list[Action]:
         engine = self.engine
-        if m.term < engine.term:
+        if request.term < engine.term:
             return [Send(peer, TermNotice(engine.term))]
-        if not m.transfer and self._sticks_to_leader(now):
+        if not request.transfer and self._sticks_to_leader(now):
             return self._drop("vote_refused_for_the_leader")
         message = {
             "type": "request_vote",
-            "term": m.term,
-            "last_log_index": m.last_log_index,
-            "last_log_term": m.last_log_term,
+            "term": request.term,
+            "last_log_index": request.last_log_index,
+            "last_log_term": request.last_log_term,
         }
         return [Deliver(peer, message)]
 
     def _sticks_to_leader(self, now: float) -> bool:
         return self.engine.is_leader or self.elections.sticks_to_leader(now)
 
-    def _vote_reply(self, peer: str, m: VoteReply, _now: float) -> list[Action]:
+    def _vote_reply(self, peer: str, reply: VoteReply, _now: float) -> list[Action]:
         engine = self.engine
-        if m.term != engine.term or not engine.is_candidate:
+        if reply.term != engine.term or not engine.is_candidate:
             return self._drop("stale_vote")
         if not self.members.is_voter(peer):
             return self._drop("not_a_voter")
-        if not self.elections.first_vote(m.term, peer):
+        if not self.elections.record_vote(reply.term, peer):
             return self._drop("repeated_vote")
-        return [Deliver(peer, {"type": "response_vote", "term": m.term})]
+        return [Deliver(peer, {"type": "response_vote", "term": reply.term})]
 
     def tick(self, now: float) -> list[Action]:
         """Start a pre-vote if the election timeout has expired."""
@@ -356,101 +367,105 @@ class Guard:
         if engine.is_leader:
             return []
         if not self.members.is_voter(self.name):
-            return self._ask_whether_removed(now) if now >= elections.deadline else []
+            return self._probe_for_removal(now) if now >= elections.deadline else []
         if self.members.quorum == 1:
             return [Campaign()]  # a sole voter needs no pre-vote
         if now < elections.deadline:
             return []
-        elections.begin_pre_vote(engine.term + 1, self.name, now)
-        ask = PreVote(engine.term, engine.term + 1, self.log.last_index, self.log.last_term)
-        return [Send(voter, ask) for voter in sorted(self.members.voters) if voter != self.name]
+        elections.start_pre_vote(engine.term + 1, self.name, now)
+        request = PreVote(engine.term, engine.term + 1, self.log.last_index, self.log.last_term)
+        return [Send(voter, request) for voter in sorted(self.members.voters) if voter != self.name]
 
-    def _ask_whether_removed(self, now: float) -> list[Action]:
+    def _probe_for_removal(self, now: float) -> list[Action]:
         """Send a pre-vote to find out whether this non-voter has been removed.
 
         The leader stops replicating to a node as soon as its removal is appended, so the node might otherwise never
         learn that the removal was committed.
         """
-        self.elections.begin_pre_vote(self.engine.term + 1, self.name, now)
+        self.elections.start_pre_vote(self.engine.term + 1, self.name, now)
         if not self.was_member:
             return []
-        ask = PreVote(self.engine.term, self.engine.term + 1, self.log.last_index, self.log.last_term)
-        return [Send(voter, ask) for voter in sorted(self.members.voters) if voter != self.name]
+        request = PreVote(self.engine.term, self.engine.term + 1, self.log.last_index, self.log.last_term)
+        return [Send(voter, request) for voter in sorted(self.members.voters) if voter != self.name]
 
-    def _pre_vote(self, peer: str, m: PreVote, now: float) -> list[Action]:
+    def _pre_vote(self, peer: str, request: PreVote, now: float) -> list[Action]:
         engine, log = self.engine, self.log
-        up_to_date = (m.last_log_term, m.last_log_index) >= (log.last_term, log.last_index)
+        up_to_date = (request.last_log_term, request.last_log_index) >= (log.last_term, log.last_index)
         # An unknown peer was either removed, or added after the end of our log. We can only be sure that it was removed
         # if we have applied at least as far as its log reaches.
         removed = (
             bool(self.applied_members.members)
             and self.applied_members.get(peer) is None
             and self.members.get(peer) is None
-            and self.applied_last >= (m.last_log_term, m.last_log_index)
+            and self.last_applied >= (request.last_log_term, request.last_log_index)
         )
-        granted = m.next_term > engine.term and up_to_date and not removed and not self._sticks_to_leader(now)
+        granted = request.next_term > engine.term and up_to_date and not removed and not self._sticks_to_leader(now)
         if granted:
-            self.elections.granted_pre_vote(m.next_term, now)
-        return [Send(peer, PreVoteReply(engine.term, m.next_term, granted, removed))]
+            self.elections.on_pre_vote_granted(request.next_term, now)
+        return [Send(peer, PreVoteReply(engine.term, request.next_term, granted, removed))]
 
-    def _pre_vote_reply(self, peer: str, m: PreVoteReply, _now: float) -> list[Action]:
-        if m.removed:
+    def _pre_vote_reply(self, peer: str, reply: PreVoteReply, _now: float) -> list[Action]:
+        if reply.removed:
             # Ignore replies to an earlier pre-vote: a leader may have contacted us since, or the reply may be meant for
             # a previous node of this name.
-            is_asked = m.next_term == self.elections.pre_vote_term
+            is_current = reply.next_term == self.elections.pre_vote_term
             # After a restart, the entry that promoted this node may be in the log but not yet applied.
             was_member = self.was_member or self.members.is_voter(self.name)
-            return [Removed()] if was_member and is_asked else self._drop("stale_removal")
-        if m.term > self.engine.term:
-            return [AdoptTerm(m.term)]
+            return [Removed()] if was_member and is_current else self._drop("stale_removal")
+        if reply.term > self.engine.term:
+            return [AdoptTerm(reply.term)]
         if not self.members.is_voter(self.name):
             return []
-        if not m.granted or not self.members.is_voter(peer) or m.next_term != self.engine.term + 1:
+        if not reply.granted or not self.members.is_voter(peer) or reply.next_term != self.engine.term + 1:
             return []
-        if not self.members.has_quorum(self.elections.count_pre_vote(m.next_term, peer)):
+        if not self.members.has_quorum(self.elections.count_pre_vote(reply.next_term, peer)):
             return []
         self.elections.end_pre_vote()
         return [Campaign()]
 
-    def _term_notice(self, _peer: str, m: TermNotice, _now: float) -> list[Action]:
-        return [AdoptTerm(m.term)] if m.term > self.engine.term else self._drop("stale_term_notice")
+    def _term_notice(self, _peer: str, notice: TermNotice, _now: float) -> list[Action]:
+        return [AdoptTerm(notice.term)] if notice.term > self.engine.term else self._drop("stale_term_notice")
 
-    def _timeout_now(self, peer: str, m: TimeoutNow, _now: float) -> list[Action]:
-        if m.term != self.engine.term or self._leader_of != (m.term, peer) or not self.members.is_voter(self.name):
+    def _timeout_now(self, peer: str, request: TimeoutNow, _now: float) -> list[Action]:
+        if (
+            request.term != self.engine.term
+            or self._term_leader != (request.term, peer)
+            or not self.members.is_voter(self.name)
+        ):
             return self._drop("stale_transfer")
-        self.elections.transfer_term = m.term + 1
+        self.elections.transfer_term = request.term + 1
         return [Campaign(transfer=True)]
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    def _read_probe(self, peer: str, m: ReadProbe, now: float) -> list[Action]:
-        if m.term < self.engine.term:
+    def _read_probe(self, peer: str, probe: ReadProbe, now: float) -> list[Action]:
+        if probe.term < self.engine.term:
             return [Send(peer, TermNotice(self.engine.term))]
-        if not self._is_the_leader(peer, m.term):
+        if not self._accept_leader(peer, probe.term):
             return self._drop("two_leaders")
-        self.elections.heard_leader(now)
-        self.lag.awaits_snapshot |= not m.round
-        adopt: list[Action] = [AdoptTerm(m.term)] if m.term > self.engine.term else []
-        return [*adopt, Send(peer, ReadAck(m.term, m.round))]
+        self.elections.on_leader_contact(now)
+        self.lag.awaits_snapshot |= not probe.round
+        adopt: list[Action] = [AdoptTerm(probe.term)] if probe.term > self.engine.term else []
+        return [*adopt, Send(peer, ReadAck(probe.term, probe.round))]
 
-    def _read_message(self, peer: str, m: ReadAck | ReadRequest | ReadReply, now: float) -> list[Action]:
-        if isinstance(m, ReadAck):
-            if m.term != self.engine.term or not self.engine.is_leader or self.members.get(peer) is None:
+    def _read_message(self, peer: str, message: ReadAck | ReadRequest | ReadReply, now: float) -> list[Action]:
+        if isinstance(message, ReadAck):
+            if message.term != self.engine.term or not self.engine.is_leader or self.members.get(peer) is None:
                 return self._drop("stale_acknowledgement")
             self._heard_at[peer] = now
-        return [HandleRead(peer, m)]
+        return [HandleRead(peer, message)]
 
-    def _repair_message(self, peer: str, m: SnapshotRequest | StateDigest, _now: float) -> list[Action]:
-        return [HandleRepair(peer, m)] if self.members.get(peer) is not None else self._drop("not_a_member")
+    def _repair_message(self, peer: str, message: SnapshotRequest | StateDigest, _now: float) -> list[Action]:
+        return [HandleRepair(peer, message)] if self.members.get(peer) is not None else self._drop("not_a_member")
 
 
-def _well_formed(m: AppendEntries) -> bool:
+def _is_well_formed(request: AppendEntries) -> bool:
     """Return whether a correct leader could have sent this append.
 
     Entry terms must never decrease or exceed the leader's term, and every entry must be of a known kind.
     """
-    term = m.prev_term
-    for entry_term, payload in m.entries:
+    term = request.prev_term
+    for entry_term, payload in request.entries:
         if entry_term < term or not payload or payload[0] not in _KINDS:
             return False
         if payload[0] == EntryKind.MEMBERS:
@@ -459,4 +474,4 @@ def _well_formed(m: AppendEntries) -> bool:
             except MalformedConfiguration:
                 return False
         term = entry_term
-    return term <= m.term and m.prev_index >= 1
+    return term <= request.term and request.prev_index >= 1

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.flush import StateFlush
-from kvstore.raft.log.storage_failure import ROOM_BYTES, is_confirmed
+from kvstore.raft.log.storage_failure import HEADROOM_BYTES, is_damage_confirmed
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import StateMachine
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
@@ -60,7 +60,7 @@ class Integrity:
             self._verify_at = min(self._verify_at, now + self._backoff_s(now))
         if now >= self._verify_at and not self._is_running:
             self._verify()
-        if wal.damage and not is_syncing and self._env.files.space(self._data_dir)[0] > wal.size_bytes + ROOM_BYTES:
+        if wal.damage and not is_syncing and self._env.files.space(self._data_dir)[0] > wal.size_bytes + HEADROOM_BYTES:
             self._report_rewrite(wal.damage)
             wal.rewrite()
 
@@ -87,31 +87,31 @@ class Integrity:
             self._flush.is_wanted |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:
-                self._verified(*damage)
+                self._on_verified(*damage)
             else:
-                self._failed(str(error), retry=True)
+                self._on_failure(str(error), retry=True)
 
         self._snapshots.run_in_background(work, done)
 
-    def _verified(self, log_damage: str, state_damage: str) -> None:
+    def _on_verified(self, log_damage: str, state_damage: str) -> None:
         failing_s = self._env.clock.monotonic() - self._failing_since
-        self.needs_replacement = is_confirmed(state_damage, failing_s)
+        self.needs_replacement = is_damage_confirmed(state_damage, failing_s)
         if self.needs_replacement:
             self._log.error("serving with a damaged state", alarm=STATE_DAMAGED, advice=_ADVICE)
-        if is_confirmed(log_damage, failing_s):
+        if is_damage_confirmed(log_damage, failing_s):
             self._wal.damage = log_damage
         errors = [damage for damage in (log_damage, state_damage) if damage]
         try:
-            self._restore_small_files()
+            self._restore_metadata_files()
         except OSError as error:
             errors.append(str(error))
         if errors:
-            self._failed("; ".join(errors), retry=any(map(is_io_error, errors)))
+            self._on_failure("; ".join(errors), retry=any(map(is_io_error, errors)))
         else:
             self._failing_since = self._verify_at = math.inf
             self._log.info("scrub has verified all files")
 
-    def _failed(self, error: str, *, retry: bool) -> None:
+    def _on_failure(self, error: str, *, retry: bool) -> None:
         self._log.error("scrub failed", error=error)
         now = self._env.clock.monotonic()
         self._failing_since = min(self._failing_since, now) if retry else math.inf
@@ -120,7 +120,7 @@ class Integrity:
     def _backoff_s(self, now: float) -> float:
         return min(max(RETRY_MIN_S, now - self._failing_since), RETRY_MAX_S)
 
-    def _restore_small_files(self) -> None:
+    def _restore_metadata_files(self) -> None:
         files = self._env.files
         for path, content in (*self._identity_files.items(), self._states.pointer()):
             if not files.exists(path) or files.read_uncached(path) != content:

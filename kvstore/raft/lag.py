@@ -21,16 +21,20 @@ class Lag:
         self._goal, self._goal_since = 0, 0.0  # a commit index to reach, and its earliest commit time
         self.awaits_snapshot = False
 
-    def heard_append(self, commit: int, applied: int, heard_before_at: float) -> None:
+    def on_append(self, commit: int, applied: int, last_contact_at: float) -> None:
         """Record the leader's commit index. `last_contact_at` is when the previous message from a leader arrived."""
         self._commit, self.awaits_snapshot = commit, False
         if applied >= self._goal:
-            self._goal, self._goal_since = commit, heard_before_at
+            self._goal, self._goal_since = commit, last_contact_at
 
-    def why_behind(self, commit: int, applied: int, now: float) -> str:
+    def describe(self, commit: int, applied: int, now: float) -> str:
         """Describe the lag, or return "" if up to date. `commit` and `applied` are this node's own indexes."""
         if self.awaits_snapshot:
             return "it is far behind and waiting for a snapshot"
-        entries = max(commit, self._commit) - applied
+        entries_behind = max(commit, self._commit) - applied
         is_late = applied < self._goal and now - self._goal_since > BEHIND_MAX_S
-        return f"it is {entries} entries behind" if entries > BEHIND_MAX or (entries > 0 and is_late) else ""
+        return (
+            f"it is {entries_behind} entries behind"
+            if entries_behind > BEHIND_MAX or (entries_behind > 0 and is_late)
+            else ""
+        )

@@ -34,11 +34,11 @@ from kvstore.raft.clocks import Bounds, Clocks
 from kvstore.raft.digests import Digests
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.flush import StateFlush, remover
+from kvstore.raft.flush import StateFlush, background_remover
 from kvstore.raft.guard import Guard
 from kvstore.raft.integrity import Integrity
 from kvstore.raft.lag import Lag
-from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged, StorageFailure
+from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged, StorageFailure
 from kvstore.raft.log.sync import VERY_SLOW_S, LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
@@ -237,7 +237,7 @@ class RaftNode:
             members_changed=self._on_members_changed,
         )
         self._guard = Guard(config.name, engine, self._wal, self._elections)
-        self._guard.applied_last = (self.machine.applied_term, self.machine.applied_index)
+        self._guard.last_applied = (self.machine.applied_term, self.machine.applied_index)
         heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
         self._reads = ReadIndex(config.name, engine, env.rng, self._send_now, heartbeat_s, timeout_s)
         self._reads.applied(self.machine.applied_index)
@@ -280,7 +280,7 @@ class RaftNode:
         """The leader's name as far as this node knows; empty if it knows none."""
         if not self._running or self._failure is not None:
             return ""
-        heard = self._engine.is_leader or self._elections.heard_of_late(self._env.clock.monotonic())
+        heard = self._engine.is_leader or self._elections.has_leader_contact(self._env.clock.monotonic())
         return self._engine.leader if heard else ""
 
     @property
@@ -360,13 +360,13 @@ class RaftNode:
             receiving_bytes=self._snapshots.receiving_bytes,
             dropped=dict(self._guard.dropped),
             alarms=self._alarms(),
-            behind=self._guard.lag.why_behind(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
+            behind=self._guard.lag.describe(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
         )
 
     def _alarms(self) -> tuple[str, ...]:
         now, sync = self._env.clock.monotonic(), self._sync
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
-        was_stalled |= self._stalls.update_alarm(now, sync.typical_s, sync.ended_at)
+        was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
         return own + (f"{STATE_DAMAGED}:{self.config.name}",) * self._reports_damage() + self._replicas.alarms
@@ -417,7 +417,7 @@ class RaftNode:
         if self._refusal() is not None or self._sole_voter:
             return
         clock = self._env.clock
-        request = ClockRequest(self._engine.term, self._clocks.begin_round(clock.monotonic(), clock.wall_ms()))
+        request = ClockRequest(self._engine.term, self._clocks.start_round(clock.monotonic(), clock.wall_ms()))
         for member in self.members:
             if member.voter and member.name != self.config.name:
                 self._send_clock(member.name, request)
@@ -507,7 +507,7 @@ class RaftNode:
         self._replicas.down(name)
         self._reads.leader_lost(name)
         if name == self._engine.leader:
-            self._elections.lost_leader(self._env.clock.monotonic())
+            self._elections.on_leader_disconnected(self._env.clock.monotonic())
         self._wake()
 
     def peer_drained(self, name: str) -> None:
@@ -562,25 +562,25 @@ class RaftNode:
                 self._identify_due = not self._changes.identify(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
-            if self._leads and self._sync.typical_s > VERY_SLOW_S:
+            if self._leads and self._sync.median_s > VERY_SLOW_S:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
         """React to stalls, twice for each heartbeat. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
-        self._elections.sync_s = sync.usual_s
-        self._stalls.update_alarm(now, sync.typical_s, sync.ended_at)
+        self._elections.sync_s = sync.recent_min_s
+        self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         if now - sync.slow_at > SYNC_HANG_S and now - sync.began_at < SYNC_STALL_S and flush_delay < 1:
             self._patience = 1
         if now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
-            self._fail(DiskHangs(now - sync.began_at))
+            self._fail(DiskUnresponsive(now - sync.began_at))
         elif self._leads:
             held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
             self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, held))
             others = (self._members.voters & self.alive()) - {self.config.name}
             held = {peer: self.match_index(peer) for peer in others}
-            log_delay, faster = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, held, sync.typical_s)
+            log_delay, faster = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, held, sync.median_s)
             if (faster or max(log_delay, flush_delay) > self._patience) and others and self.accepting:
                 self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
                 self.transfer(faster, self._stepped_aside)
@@ -625,7 +625,7 @@ class RaftNode:
         """Give the peers a new timeout, because this node could not listen while a sync blocked its loop."""
         self._elections.postpone(self._env.clock.monotonic())
         for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
-            self._engine.heard_from(peer)
+            self._engine.mark_alive(peer)
 
     def _receive_all(self, now: float) -> None:
         inbox, self._inbox = self._inbox, []
@@ -643,7 +643,7 @@ class RaftNode:
                     self._clocks.responded(peer, message.round, message.wall_ms, now)
                 elif peer in self._roster.voters:
                     self.ask_clocks()
-            elif peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
+            elif peer not in self._roster.voters and not self._roster.may_send(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has got its vote since it connected, its next handshake proves that.
                 why = f"{peer} has sent {type(message).__name__}, but is not known as a voter"
@@ -672,7 +672,7 @@ class RaftNode:
                 self._after_engine(now)
             elif isinstance(action, actions.HandleRead):
                 if isinstance(action.message, ReadAck):
-                    self._engine.heard_from(action.peer)
+                    self._engine.mark_alive(action.peer)
                 self._reads.receive(action.peer, action.message)
             elif isinstance(action, actions.HandleRepair):
                 if isinstance(action.message, StateDigest):
@@ -752,7 +752,7 @@ class RaftNode:
                 self._tick(now)
             return
         self._raised_at = self._wal.synced_position
-        raised = self._guard.raise_acks()
+        raised = self._guard.replay_capped_acks()
         if raised:
             self._act(raised, now)
             self._tick(now)
@@ -800,7 +800,7 @@ class RaftNode:
                 self._replicas.needs_snapshot(peer)
                 return
             offered = m["entries"]
-            m["entries"] = self._wal.loaded(self._wal.loadable_at_once(offered))
+            m["entries"] = self._wal.loaded(self._wal.loadable_prefix(offered))
             if len(m["entries"]) < len(offered):
                 self._engine.set_next_index(peer, m["entries"][-1][1] + 1)
                 self._replicas.pause(peer)
@@ -866,7 +866,7 @@ class RaftNode:
                 break
         if more_follows and applied == limit:
             self._collects_until = began + APPLY_TOGETHER_S
-        self._guard.applied_last = (machine.applied_term, applied)
+        self._guard.last_applied = (machine.applied_term, applied)
         self._reads.applied(applied)
         self.apply_times.observe(now - began)
         self.on_applied()
@@ -904,7 +904,7 @@ class RaftNode:
     def _certify(self, changed: Configuration) -> Configuration:
         if self._key is None:  # the store is embedded now
             return self._members if changed.members == self._members.members else changed
-        return proofs.certified(self._members, changed, self._roster.keys_of(changed), self._roster.own, self._key)
+        return proofs.certify(self._members, changed, self._roster.keys_of(changed), self._roster.own, self._key)
 
     def _applied_members(self) -> bool:
         """Note the members that were just applied. Return False if this removed the node, and no newer entry
@@ -926,7 +926,7 @@ class RaftNode:
 
     def _set_peers(self) -> None:
         if self._running and self._failure is None:
-            self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
+            self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -1030,7 +1030,7 @@ class RaftNode:
         return None
 
     def _fail_storage(self, error: BaseException) -> None:
-        if isinstance(self._failure, DiskHangs):  # the hung sync has returned with an error
+        if isinstance(self._failure, DiskUnresponsive):  # the hung sync has returned with an error
             self._failure = StorageFailure(error)
             self._log.error("the disk has failed", reason=self._failure.message)
         is_damage = self.machine.damage and self._wal.failed is None and not lacked_by(error)
@@ -1056,7 +1056,7 @@ class RaftNode:
 def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
     """Open the log in `directory`, or create it there. If it raises `StartupError` or OSError, nothing stays open."""
     node_id = f"{env.rng.getrandbits(64):016x}"
-    in_thread, applied = remover(env, log), machine.applied_index
+    in_thread, applied = background_remover(env, log), machine.applied_index
     wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
     try:
         reconcile(wal, machine, log)
@@ -1069,7 +1069,7 @@ def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) 
 def reconcile(wal: Wal, machine: StateMachine, log: Log) -> None:
     """If the log does not hold the state's last entry, restart it there."""
     applied = machine.applied_index
-    wal.check_continues(applied)
+    wal.check_no_gap(applied)
     if applied and wal.term_at(applied) != machine.applied_term:
         # Either a snapshot was just installed, or the log lost an unsynced end that the state had flushed already.
         log.info("log restarts at the state", applied=applied, log_end=wal.last_index)

@@ -35,7 +35,7 @@ def checked(files: Files, data_dir: str, open_read_only: Callable[[str], M]) -> 
                 raise
         applied_index = machine.applied_index if machine else 0
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=applied_index, read_only=True)
-        wal.check_continues(applied_index)
+        wal.check_no_gap(applied_index)
         if wal.damage and machine:
             machine.inspect(path)  # the state is now the only local copy of the damaged entry
         yield wal, machine

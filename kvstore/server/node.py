@@ -46,8 +46,8 @@ from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen, is_loopback_address
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_room, is_confirmed
-from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
+from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_headroom, is_damage_confirmed
+from kvstore.raft.membership.bootstrap import Bootstrap, derive_cluster_id
 from kvstore.raft.membership.proofs import LostKey
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.repair import Repair
@@ -294,7 +294,7 @@ class ServerNode:
         env = self._env
         if self._stopped:
             raise asyncio.CancelledError
-        confirmed = is_confirmed(damage, env.clock.monotonic() - self._failing_since)
+        confirmed = is_damage_confirmed(damage, env.clock.monotonic() - self._failing_since)
         inspect = partial(inspect_checkpoint, self._open_storage, is_cancelled=lambda: self._stopped)
         try:
             self.repair = Repair(raft.config, env, self.options.data_dir, inspect, self._log, damage, failed_entry)
@@ -333,7 +333,7 @@ class ServerNode:
         self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
         await self._open_listeners()
         founders = await self.bootstrap.wait()
-        meta = Meta.of(options.name, bootstrapped_id(founding, founders), ancestors, founders)
+        meta = Meta.of(options.name, derive_cluster_id(founding, founders), ancestors, founders)
         self._directory.claim(meta)
         self.bootstrap = None
         self._log.info("the cluster is bootstrapped", cluster_id=meta.cluster_id)
@@ -845,7 +845,7 @@ class ServerNode:
             raise TimeoutError("a sync of the log has not returned")
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
-        check_room(self._env.files, self.options.data_dir, failure.room_bytes)
+        check_headroom(self._env.files, self.options.data_dir, failure.room_bytes)
 
     def _gave_up(self, error: KvError) -> None:
         """Note that log and state are closed and cannot be opened again."""

@@ -21,7 +21,7 @@ from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, SkipRevisions
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.membership.bootstrap import bootstrap_hash, bootstrapped_id, from_backup
+from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id, restored_bootstrap_hash
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
 from kvstore.raft.preflight import checked
@@ -97,7 +97,9 @@ def restore(
                     restored = _fill_by_replay(filling, file, configuration, progress)
                 else:
                     restored = _fill(filling, backup.read_backup(file, trusted), configuration, progress)
-            founding = from_backup(bootstrap_hash([member.name for member in members], token), restored.backup_sha256)
+            founding = restored_bootstrap_hash(
+                bootstrap_hash([member.name for member in members], token), restored.backup_sha256
+            )
             directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:
@@ -296,7 +298,9 @@ def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, no other node talks to this one, and it cannot lead alone.
-            new_id = bootstrapped_id(bootstrap_hash([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
+            new_id = derive_cluster_id(
+                bootstrap_hash([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id]
+            )
             directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
             wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date

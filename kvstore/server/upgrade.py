@@ -42,7 +42,7 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     state_path, log_path = StateDirectory(files, f"{directory.path}/state").found(), f"{directory.path}/wal"
     index, term = _applied(open_storage, state_path) if state_path else (0, 0)
     log = Wal.open(files, log_path, node_id="", read_only=True)
-    log.check_continues(index)
+    log.check_no_gap(index)
     # A log that lacks the state's last entry is from before a snapshot, and its entries no longer count.
     is_continued = not index or log.term_at(index) == term
     unapplied = [entry for entry in log.entries if entry[1] > index] if is_continued else []

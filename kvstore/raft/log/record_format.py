@@ -104,7 +104,7 @@ class NewerFormat(Exception):
 # --- records ----------------------------------------------------------------------------------------------------------
 
 _MAGIC = b"\xd7\x1e"
-_LIKELY = re.compile(rb"\xd7\x1e[\x01-\x06]\x00")  # the first bytes of a record of a known kind
+_RECORD_START = re.compile(rb"\xd7\x1e[\x01-\x06]\x00")  # the first bytes of a record of a known kind
 # Magic, kind, padding, payload length, offset within the batch, index, term, payload checksum, position. The position
 # is checksummed but not stored.
 _RECORD = struct.Struct("<2sBxIIQQIQ")
@@ -115,7 +115,7 @@ _POSITION = struct.Struct("<Q")
 _KINDS = frozenset(RecordKind)
 
 
-def seed_of(node_id: str) -> int:
+def checksum_seed(node_id: str) -> int:
     """Return the initial checksum value for this node's record headers."""
     return int(crc32c(0, node_id.encode()))
 
@@ -124,10 +124,10 @@ def encode_record_header(
     seed: int, kind: int, position: int, batch_start: int, index: int, term: int, payload: bytes
 ) -> bytes:
     """Return the 36-byte header for `payload`."""
-    covered = _RECORD.pack(
+    checksummed = _RECORD.pack(
         _MAGIC, kind, len(payload), position - batch_start, index, term, crc32c(0, payload), position
     )
-    return covered[:_STORED_BYTES] + _CHECKSUM.pack(crc32c(seed, covered))
+    return checksummed[:_STORED_BYTES] + _CHECKSUM.pack(crc32c(seed, checksummed))
 
 
 class _RecordHeader(msgspec.Struct, frozen=True, gc=False):
@@ -144,17 +144,17 @@ def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordH
     end = offset + RECORD_HEADER_BYTES
     if end > len(data) or not data.startswith(_MAGIC, offset):
         return None
-    covered = data[offset : end - _CHECKSUM.size] + _POSITION.pack(position)
-    if crc32c(seed, covered) != _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)[0]:
+    checksummed = data[offset : end - _CHECKSUM.size] + _POSITION.pack(position)
+    if crc32c(seed, checksummed) != _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)[0]:
         return None
-    _, kind, payload_bytes, since_batch_start, index, term, payload_checksum, _ = _RECORD.unpack(covered)
+    _, kind, payload_bytes, since_batch_start, index, term, payload_checksum, _ = _RECORD.unpack(checksummed)
     return _RecordHeader(kind, payload_bytes, position - since_batch_start, index, term, payload_checksum)
 
 
-def payload_of(seed: int, record: bytes, position: int) -> bytes | None:
+def decode_payload(seed: int, record: bytes, position: int) -> bytes | None:
     """Return the payload of the record written at `position`, or None if the record is damaged."""
-    found, payload = _read_header(seed, record, 0, position), record[RECORD_HEADER_BYTES:]
-    return payload if found is not None and crc32c(0, payload) == found.payload_checksum else None
+    header, payload = _read_header(seed, record, 0, position), record[RECORD_HEADER_BYTES:]
+    return payload if header is not None and crc32c(0, payload) == header.payload_checksum else None
 
 
 class Tail(NamedTuple):
@@ -180,36 +180,36 @@ def read_records(
     None for the last one. A damaged payload is tolerated in entries up to `applied_index` (see `Record.damage`).
     `pause` is called before each record.
     """
-    seed = seed_of(header.node_id)
-    to_position = header.start_position - offset
+    seed = checksum_seed(header.node_id)
+    base_position = header.start_position - offset
     synced_until = header.start_position + header.first_batch_bytes if end_position is None else end_position
     records: list[Record] = []
     position = batch_start = header.start_position
     while end_position is None or position < end_position:
         pause()
-        offset, reason = position - to_position, ""
-        found = _read_header(seed, data, offset, position)
-        if found is None:
+        offset, reason = position - base_position, ""
+        record_header = _read_header(seed, data, offset, position)
+        if record_header is None:
             reason = "no intact record header"
             break
         payload_start = offset + RECORD_HEADER_BYTES
-        payload = data[payload_start : payload_start + found.payload_bytes]
-        if len(payload) < found.payload_bytes or crc32c(0, payload) != found.payload_checksum:
-            reason = f"the payload of record {found.index} in term {found.term} fails its checksum"
-            is_redundant = found.kind == RecordKind.ENTRY and found.index <= applied_index
-            if not is_redundant or not (position < synced_until or _find_proof(seed, data, offset, position)):
+        payload = data[payload_start : payload_start + record_header.payload_bytes]
+        if len(payload) < record_header.payload_bytes or crc32c(0, payload) != record_header.payload_checksum:
+            reason = f"the payload of record {record_header.index} in term {record_header.term} fails its checksum"
+            is_redundant = record_header.kind == RecordKind.ENTRY and record_header.index <= applied_index
+            if not is_redundant or not (position < synced_until or _find_sync_proof(seed, data, offset, position)):
                 break
             payload = RESET_PAYLOAD
-        if found.kind not in _KINDS:
-            raise Damaged(offset, f"unknown record kind {found.kind}")
-        records.append(Record(position, found.kind, found.index, found.term, payload, reason))
-        position += RECORD_HEADER_BYTES + found.payload_bytes
-        batch_start = found.batch_start
+        if record_header.kind not in _KINDS:
+            raise Damaged(offset, f"unknown record kind {record_header.kind}")
+        records.append(Record(position, record_header.kind, record_header.index, record_header.term, payload, reason))
+        position += RECORD_HEADER_BYTES + record_header.payload_bytes
+        batch_start = record_header.batch_start
     else:
         if position > synced_until:
-            raise Damaged(position - to_position, "the segment extends past the start of the next one")
-        return records, Tail(position - to_position, position, batch_start, 0)
-    offset = position - to_position
+            raise Damaged(position - base_position, "the segment extends past the start of the next one")
+        return records, Tail(position - base_position, position, batch_start, 0)
+    offset = position - base_position
     used_bytes = _used_bytes(data)
     if position < synced_until:
         if used_bytes <= offset:
@@ -217,7 +217,7 @@ def read_records(
         raise Damaged(offset, reason)
     if used_bytes <= offset:
         return records, Tail(offset, position, batch_start, 0)
-    if (proof := _find_proof(seed, data, offset, position)) is not None:
+    if (proof := _find_sync_proof(seed, data, offset, position)) is not None:
         raise Damaged(offset, f"{reason}, and the record at offset {proof} proves that it had been synced")
     return records, Tail(offset, position, batch_start, used_bytes - offset)
 
@@ -227,20 +227,20 @@ def _used_bytes(data: bytes) -> int:
     end = len(data)
     while end >= len(_ZEROES) and data[end - len(_ZEROES) : end] == _ZEROES:
         end -= len(_ZEROES)
-    last = data[max(0, end - len(_ZEROES)) : end]
-    return end - len(last) + len(last.rstrip(b"\0"))
+    last_block = data[max(0, end - len(_ZEROES)) : end]
+    return end - len(last_block) + len(last_block.rstrip(b"\0"))
 
 
-def _find_proof(seed: int, data: bytes, offset: int, position: int) -> int | None:
+def _find_sync_proof(seed: int, data: bytes, offset: int, position: int) -> int | None:
     """Return the offset of a later record that proves `position` was synced, or None.
 
     This scans the rest of the segment, and checksums everything that looks like a header.
     """
-    to_position = position - offset
-    for likely in _LIKELY.finditer(data, offset + 1):
-        candidate = likely.start()
-        found = _read_header(seed, data, candidate, candidate + to_position)
-        if found is not None and found.batch_start > position:
+    base_position = position - offset
+    for match in _RECORD_START.finditer(data, offset + 1):
+        candidate = match.start()
+        header = _read_header(seed, data, candidate, candidate + base_position)
+        if header is not None and header.batch_start > position:
             return candidate
     return None
 

@@ -11,16 +11,16 @@ from kvstore.system.env import Files
 from kvstore.system.shortage import OF_DISK, is_io_error, lacked_by
 
 # Enough for the next log segment and one state flush. With less, the node would soon fail again.
-ROOM_BYTES = 2 * SEGMENT_BYTES
+HEADROOM_BYTES = 2 * SEGMENT_BYTES
 # Opening the log and the state takes about ten descriptors. The first flush and peer connections need more.
 SPARE_DESCRIPTORS = 24
 # Leftover files in this directory are removed at startup.
-_PROBE = "state/room.tmp"
+_PROBE_PATH = "state/room.tmp"
 # Network storage usually fails over within this time. After that, an I/O error is treated as a bad sector.
 IO_ERROR_S = 10.0
 
 
-def is_confirmed(damage: str, failing_s: float) -> bool:
+def is_damage_confirmed(damage: str, failing_s: float) -> bool:
     """Return whether `damage`, which has recurred for `failing_s` seconds, justifies replacing the files."""
     return bool(damage) and (not is_io_error(damage) or failing_s >= IO_ERROR_S)
 
@@ -36,7 +36,7 @@ class StorageFailure(Unavailable):
 
     def __init__(self, error: BaseException) -> None:
         self.lacks = lacked_by(error)
-        self.room_bytes = ROOM_BYTES if isinstance(error, OSError) and error.errno in OF_DISK else 0
+        self.room_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in OF_DISK else 0
         if self.lacks:
             message = (
                 f"this node lacks {self.lacks} and cannot accept writes: {error}. Free some, and it will resume "
@@ -50,7 +50,7 @@ class StorageFailure(Unavailable):
         super().__init__(message)
 
 
-class DiskHangs(StorageFailure):
+class DiskUnresponsive(StorageFailure):
     """A sync is hanging. The node reopens its log once the sync returns."""
 
     def __init__(self, seconds: float) -> None:
@@ -71,12 +71,12 @@ class StateDamaged(StorageFailure):
         Unavailable.__init__(self, f"this node has stopped serving: {damage}")
 
 
-def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> None:
+def check_headroom(files: Files, data_dir: str, required_bytes: int = HEADROOM_BYTES) -> None:
     """Raise OSError unless the log and the state could be opened, and `required_bytes` written.
 
     The space is briefly allocated, because that is the only way to detect quotas and file size limits.
     """
-    path = f"{data_dir}/{_PROBE}"
+    path = f"{data_dir}/{_PROBE_PATH}"
     with contextlib.ExitStack() as stack:
         if files.exists(path):
             files.remove(path)  # left over from a crash
@@ -84,9 +84,9 @@ def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> Non
         stack.callback(files.remove, path)
         stack.callback(probe.close)
         probe.sync()
-        if room_bytes:
-            if files.space(path)[0] < room_bytes:
+        if required_bytes:
+            if files.space(path)[0] < required_bytes:
                 raise OSError(errno.ENOSPC, "No space left on device", path)
-            probe.allocate(room_bytes)
+            probe.allocate(required_bytes)
         for _ in range(SPARE_DESCRIPTORS):
             stack.callback(files.open(path).close)

@@ -49,43 +49,43 @@ class LogSync:
     __slots__ = (
         "_done",
         "_env",
-        "_on_error",
         "_is_disk_busy",
+        "_meter",
+        "_on_error",
+        "_on_synced",
         "_recent_s",
         "_running",
         "_slowness",
-        "_on_synced",
         "_threaded",
-        "_meter",
         "_wal",
         "began_at",
         "ended_at",
         "last_s",
-        "slow_at",
         "median_s",
         "recent_min_s",
+        "slow_at",
     )
 
     def __init__(
         self,
         env: Environment,
         wal: Wal,
-        synced: Callable[[], None],
-        failed: Callable[[BaseException], None],
-        times: Meter,
+        on_synced: Callable[[], None],
+        on_error: Callable[[BaseException], None],
+        meter: Meter,
         is_disk_busy: Callable[[], bool],
     ) -> None:
         self._env = env
         self._wal = wal
-        self._synced = synced
-        self._failed = failed
-        self._times = times
+        self._on_synced = on_synced
+        self._on_error = on_error
+        self._meter = meter
         self._is_disk_busy = is_disk_busy
         self._threaded = False
         self._running = False
         self._slowness = 0
         self.began_at, self.slow_at = math.inf, -math.inf
-        self.last_s = self.usual_s = self.typical_s = self.ended_at = 0.0
+        self.last_s = self.recent_min_s = self.median_s = self.ended_at = 0.0
         self._recent_s = deque([0.0] * 5, maxlen=5)
         self._done: asyncio.Event | None = None
 
@@ -98,9 +98,9 @@ class LogSync:
         if self._running or wal.position == wal.synced_position:
             return False
         if self._threaded or wal.is_sync_costly or self._is_disk_busy():
-            self._start()
+            self._start_in_thread()
             return False
-        self._judge(*self._timed(wal.sync))
+        self._record_latency(*self._timed(wal.sync))
         return self.last_s > BLOCKING_S
 
     def _timed(self, work: Callable[[], None]) -> tuple[float, float]:
@@ -113,19 +113,19 @@ class LogSync:
         if not self._slowness:
             started = clock.monotonic()
             work()
-            took_s = clock.monotonic() - started
-            return took_s, took_s if took_s > BLOCKING_S else min(took_s, VERY_SLOW_S)
-        waited, started = clock.cpu_wait_s(), clock.monotonic()
+            elapsed_s = clock.monotonic() - started
+            return elapsed_s, elapsed_s if elapsed_s > BLOCKING_S else min(elapsed_s, VERY_SLOW_S)
+        cpu_wait_before_s, started = clock.cpu_wait_s(), clock.monotonic()
         work()
-        took_s = clock.monotonic() - started
-        return took_s, took_s - (clock.cpu_wait_s() - waited)
+        elapsed_s = clock.monotonic() - started
+        return elapsed_s, elapsed_s - (clock.cpu_wait_s() - cpu_wait_before_s)
 
-    def _judge(self, took_s: float, disk_s: float) -> None:
-        self._times.observe(took_s)
-        self.usual_s, self.last_s = min(self.last_s, took_s), took_s
+    def _record_latency(self, elapsed_s: float, disk_s: float) -> None:
+        self._meter.observe(elapsed_s)
+        self.recent_min_s, self.last_s = min(self.last_s, elapsed_s), elapsed_s
         self._recent_s.append(disk_s)
-        self.typical_s = sorted(self._recent_s)[2]
-        if took_s > BLOCKING_S:
+        self.median_s = sorted(self._recent_s)[2]
+        if elapsed_s > BLOCKING_S:
             self.slow_at = self._env.clock.monotonic()
         if disk_s > SLOW_S:
             self._slowness = SLOWNESS_MAX if disk_s > VERY_SLOW_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
@@ -134,24 +134,24 @@ class LogSync:
             self._slowness -= 1
             self._threaded = self._threaded and self._slowness > 0
 
-    def _start(self) -> None:
+    def _start_in_thread(self) -> None:
         work = self._wal.start_sync()
         if work is None:
             return
         self._running, self.began_at = True, self._env.clock.monotonic()
-        self._env.scheduler.run_in_thread(lambda: self._timed(work), self._ended)
+        self._env.scheduler.run_in_thread(lambda: self._timed(work), self._on_sync_done)
 
-    def _ended(self, took: tuple[float, float], error: BaseException | None) -> None:
+    def _on_sync_done(self, durations: tuple[float, float], error: BaseException | None) -> None:
         self._running, self.began_at = False, math.inf
         if self._done is not None:
             self._done.set()
         if error is not None:
-            self._failed(error)
+            self._on_error(error)
             return
         self._wal.finish_sync()
         self.ended_at = self._env.clock.monotonic()
-        self._judge(*took)
-        self._synced()
+        self._record_latency(*durations)
+        self._on_synced()
 
     @property
     def running(self) -> bool:

@@ -46,12 +46,12 @@ from kvstore.raft.log.record_format import (
     RecordKind,
     SegmentHeader,
     Tail,
+    checksum_seed,
+    decode_payload,
     decode_segment_header,
     encode_record_header,
     encode_segment_header,
-    payload_of,
     read_records,
-    seed_of,
 )
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.system.env import File, Files
@@ -61,14 +61,14 @@ SEGMENT_BYTES = 64 * 1024 * 1024
 # The log exceeds this size only while a peer catches up. Older payloads are then evicted from memory.
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
 # Reading an entry from disk blocks the loop for about 10 µs.
-LOADED_AT_ONCE_MAX = 2048
+LOAD_BATCH_MAX = 2048
 # Freeing this many entries takes about 2 ms. There may be millions after a peer has caught up.
-DROPPED_AT_ONCE_MAX = 8192
+DROP_BATCH_MAX = 8192
 # An upper bound on the size of a segment header.
 _HEADER_BYTES_MAX = 4096
 _MEMBERS = bytes([EntryKind.MEMBERS])
 _SUFFIX = ".wal"
-_TEMPORARY = "next.tmp"
+_TEMP_NAME = "next.tmp"
 # Zeroes are written up to the next multiple of this size. At 10 KiB per sync, only one sync in 25 involves the file
 # system's journal. A larger value would make that sync slower.
 _ZERO_AHEAD_BYTES = 256 * 1024
@@ -80,7 +80,7 @@ class _Segment(NamedTuple):
     path: str
 
 
-class _Unloaded(Struct, gc=False):
+class _UnloadedPayload(Struct, gc=False):
     """A placeholder for an evicted DATA payload, which exposes only its length and its kind byte."""
 
     size_bytes: int
@@ -88,8 +88,8 @@ class _Unloaded(Struct, gc=False):
     def __len__(self) -> int:
         return self.size_bytes
 
-    def __getitem__(self, at: int) -> int:
-        assert at == 0, "use `Wal.load_payloads` to read an unloaded payload"
+    def __getitem__(self, offset: int) -> int:
+        assert offset == 0, "use `Wal.load_payloads` to read an unloaded payload"
         return EntryKind.DATA
 
 
@@ -114,7 +114,7 @@ class Wal:
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
-        self._seed = seed_of(node_id)
+        self._seed = checksum_seed(node_id)
         self.node_id = node_id
         self.term = 0
         self.voted_for: str | None = None
@@ -132,9 +132,9 @@ class Wal:
         self._buffer: list[bytes] = []
         self._batch_start = 0  # start position of the buffer
         self._batch: _Batch | None = None
-        self._covered_index = 0  # the value of `durable_index` after the current sync
+        self._syncing_index = 0  # the value of `durable_index` after the current sync
         # The term, vote, last index and last term as of the start of the buffer.
-        self._before: tuple[int, str | None, int, int] = (0, None, 0, 0)
+        self._state_at_batch_start: tuple[int, str | None, int, int] = (0, None, 0, 0)
         self._segments: list[_Segment] = []  # oldest first; the last one is written to
         self._in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
         self._obsolete: list[str] = []  # paths to remove once the KEEP record in the buffer is durable
@@ -167,13 +167,13 @@ class Wal:
 
     def bytes_from(self, index: int) -> int:
         """Return the on-disk size of the log from `index`, or from the first entry if `index` was compacted."""
-        at = max(index - self.first_index, 0)
-        return self.position - self._positions[at] if at < len(self._positions) else 0
+        offset = max(index - self.first_index, 0)
+        return self.position - self._positions[offset] if offset < len(self._positions) else 0
 
-    def loadable_at_once(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
+    def loadable_prefix(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
         """Return the prefix of `entries` that `load_payloads` can read in one loop iteration."""
-        is_long = len(entries) > LOADED_AT_ONCE_MAX and entries[0][1] < self._loaded_from
-        return entries[:LOADED_AT_ONCE_MAX] if is_long else entries
+        is_long = len(entries) > LOAD_BATCH_MAX and entries[0][1] < self._loaded_from
+        return entries[:LOAD_BATCH_MAX] if is_long else entries
 
     def loaded(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
         """Return a contiguous run of entries with any evicted payloads read back from disk. Raises OSError."""
@@ -181,25 +181,25 @@ class Wal:
             return entries
         unloaded = entries[: self._loaded_from - entries[0][1]]
         positions, first, starts = self._positions, self.first_index, [start for start, _ in self._segments]
-        found = []
-        for after, group in groupby(unloaded, lambda entry: bisect_right(starts, positions[entry[1] - first])):
-            start, path = self._segments[after - 1]
+        loaded = []
+        for next_segment, group in groupby(unloaded, lambda entry: bisect_right(starts, positions[entry[1] - first])):
+            start, path = self._segments[next_segment - 1]
             with closing(self._files.open(path)) as file:
                 try:
-                    to_offset = decode_segment_header(file.read_at(0, _HEADER_BYTES_MAX))[1] - start
+                    base_offset = decode_segment_header(file.read_at(0, _HEADER_BYTES_MAX))[1] - start
                 except Damaged as error:
                     raise OSError(errno.EIO, f"{path} is damaged: {error.reason}") from error
                 for placeholder, index, term in group:
                     if placeholder[0] != EntryKind.DATA:
-                        found.append((placeholder, index, term))
+                        loaded.append((placeholder, index, term))
                         continue
                     position = positions[index - first]
-                    record = file.read_at(position + to_offset, RECORD_HEADER_BYTES + len(placeholder))
-                    payload = payload_of(self._seed, record, position)
+                    record = file.read_at(position + base_offset, RECORD_HEADER_BYTES + len(placeholder))
+                    payload = decode_payload(self._seed, record, position)
                     if payload is None:
                         raise OSError(errno.EIO, f"{path} is damaged: entry {index} fails its checksum")
-                    found.append((payload, index, term))
-        return found + entries[len(found) :]
+                    loaded.append((payload, index, term))
+        return loaded + entries[len(loaded) :]
 
     def unload_before(self, index: int) -> None:
         """Evict the DATA payloads of synced entries below `index`, except in the last `MEMORY_BYTES_MAX` of the log.
@@ -207,14 +207,14 @@ class Wal:
         Use `load_payloads` to read them afterwards. The cost is linear in the number of evicted entries.
         """
         entries, positions, first = self.entries, self._positions, self.first_index
-        at = max(self._loaded_from - first, 0)
+        offset = max(self._loaded_from - first, 0)
         stop = min(index, self.durable_index) - first
-        while at < stop and positions[at] < positions[-1] - MEMORY_BYTES_MAX:
-            payload, entry_index, term = entries[at]
+        while offset < stop and positions[offset] < positions[-1] - MEMORY_BYTES_MAX:
+            payload, entry_index, term = entries[offset]
             if payload[0] == EntryKind.DATA:
-                entries[at] = (cast(bytes, _Unloaded(len(payload))), entry_index, term)
-            at += 1
-            self._loaded_from = first + at
+                entries[offset] = (cast(bytes, _UnloadedPayload(len(payload))), entry_index, term)
+            offset += 1
+            self._loaded_from = first + offset
 
     # --- changes: visible immediately, durable after a sync -----------------------------------------------------------
 
@@ -268,23 +268,23 @@ class Wal:
         entries = self.entries
         if not entries:
             return False
-        most = min(min(index, self.last_index) - entries[0][1], DROPPED_AT_ONCE_MAX)
-        count, left = 0, self.size_bytes
-        while count < most and left - len(entries[count][0]) >= keep_bytes:
-            left -= len(entries[count][0])
+        limit = min(min(index, self.last_index) - entries[0][1], DROP_BATCH_MAX)
+        count, remaining_bytes = 0, self.size_bytes
+        while count < limit and remaining_bytes - len(entries[count][0]) >= keep_bytes:
+            remaining_bytes -= len(entries[count][0])
             count += 1
         del entries[:count], self._positions[:count]
-        self.size_bytes = left
+        self.size_bytes = remaining_bytes
         self.member_entries = [entry for entry in self.member_entries if entry[1] >= entries[0][1]]
-        segments, needed = self._segments, self._positions[0]
+        segments, first_position = self._segments, self._positions[0]
         obsolete = 0
-        while obsolete + 1 < len(segments) and segments[obsolete + 1].start_position <= needed:
+        while obsolete + 1 < len(segments) and segments[obsolete + 1].start_position <= first_position:
             obsolete += 1
         if obsolete:
             self._obsolete += [segment.path for segment in segments[:obsolete]]
             del segments[:obsolete]
             self._write(RecordKind.KEEP, segments[0].start_position, 0, b"")
-        return count == DROPPED_AT_ONCE_MAX
+        return count == DROP_BATCH_MAX
 
     def _truncate(self, keep: int) -> None:
         """Keep only the oldest `keep` entries in memory."""
@@ -294,7 +294,7 @@ class Wal:
         self.member_entries = [entry for entry in self.member_entries if entry[1] <= last]
         self._loaded_from = min(self._loaded_from, last + 1)
         self.durable_index = min(self.durable_index, last)
-        self._covered_index = min(self._covered_index, last)
+        self._syncing_index = min(self._syncing_index, last)
 
     def _write(self, kind: int, index: int, term: int, payload: bytes) -> None:
         """Add a record to the buffer. The next sync writes it."""
@@ -353,8 +353,8 @@ class Wal:
                 batch.buffers.append(_ZEROES[: batch.zeroed_until - end_offset])
         self._batch = batch
         self._batch_start = self.position
-        self._covered_index = self.last_index
-        self._before = (self.term, self.voted_for, self.last_index, self.last_term)
+        self._syncing_index = self.last_index
+        self._state_at_batch_start = (self.term, self.voted_for, self.last_index, self.last_term)
         return lambda: self._make_durable(batch)
 
     def finish_sync(self) -> None:
@@ -363,10 +363,10 @@ class Wal:
         assert batch is not None, "no sync is in progress"
         assert self.failed is None, "the sync failed"
         if batch.segment is not None:
-            self._adopt(batch)
+            self._switch_segment(batch)
         self._end_offset, self._zeroed_until = batch.end_offset, batch.zeroed_until
         self.synced_position = batch.end_position
-        self.durable_index = self._covered_index
+        self.durable_index = self._syncing_index
         if batch.obsolete:
             self._is_removing = True
             self._in_thread(lambda: self._remove(batch.obsolete))
@@ -422,17 +422,17 @@ class Wal:
         """Write and sync a new segment that contains the batch, then rename it into place."""
         assert batch.header is not None
         assert batch.segment is not None
-        head = encode_segment_header(batch.header)
-        batch.offset = len(head)
+        header_bytes = encode_segment_header(batch.header)
+        batch.offset = len(header_bytes)
         batch.end_offset = batch.offset + batch.header.first_batch_bytes
         batch.zeroed_until = max(batch.end_offset, self._zeroes_until(batch.end_offset))
-        temporary = f"{self._directory}/{_TEMPORARY}"
-        file = self._files.open(temporary, create=True)
+        temp_path = f"{self._directory}/{_TEMP_NAME}"
+        file = self._files.open(temp_path, create=True)
         try:
             file.allocate(max(self._segment_bytes, batch.end_offset))
-            file.write_at(0, [head, *batch.buffers, _ZEROES[: batch.zeroed_until - batch.end_offset]])
+            file.write_at(0, [header_bytes, *batch.buffers, _ZEROES[: batch.zeroed_until - batch.end_offset]])
             file.sync()
-            self._files.rename(temporary, batch.segment.path)
+            self._files.rename(temp_path, batch.segment.path)
             self._files.sync_dir(self._directory)
             if self._file is not None:
                 # Mark the old segment as continued, so that the loss of the new one is detectable. Not worth a sync.
@@ -453,12 +453,14 @@ class Wal:
 
     def _header(self, batch_bytes: int) -> SegmentHeader:
         """Return the header for a new segment that starts with the buffered records."""
-        term, voted_for, last_index, last_term = self._before
-        kept = self._segments[0].start_position if self._segments else self._batch_start
+        term, voted_for, last_index, last_term = self._state_at_batch_start
+        kept_position = self._segments[0].start_position if self._segments else self._batch_start
         start, size = self._batch_start, self._segment_bytes
-        return SegmentHeader(self.node_id, start, kept, term, voted_for, last_index, last_term, batch_bytes, size)
+        return SegmentHeader(
+            self.node_id, start, kept_position, term, voted_for, last_index, last_term, batch_bytes, size
+        )
 
-    def check_continues(self, applied_index: int) -> None:
+    def check_no_gap(self, applied_index: int) -> None:
         """Raise `StartupError(state_damaged)` if there is a gap between the state's `applied_index` and the log."""
         if self.first_index > max(1, applied_index):
             raise StartupError(
@@ -540,7 +542,7 @@ class Wal:
             files.sync_dir(directory.rpartition("/")[0] or ".")
         segments = []
         for name in files.list_dir(directory):
-            if name == _TEMPORARY and not read_only:
+            if name == _TEMP_NAME and not read_only:
                 files.remove(f"{directory}/{name}")
             elif name.endswith(_SUFFIX) and (stem := name[: -len(_SUFFIX)]).isdecimal():
                 segments.append(_Segment(int(stem), f"{directory}/{name}"))
@@ -551,8 +553,8 @@ class Wal:
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
             allocated_bytes = newest.header.allocated_bytes or segment_bytes
             if newest.size_bytes < allocated_bytes and not is_unused:
-                why = f"the file ends here, but {allocated_bytes} bytes were allocated"
-                raise _damaged(segments[-1].path, newest.size_bytes, why)
+                reason = f"the file ends here, but {allocated_bytes} bytes were allocated"
+                raise _damage_error(segments[-1].path, newest.size_bytes, reason)
             if is_unused and newest.size_bytes < segment_bytes and not read_only:
                 segments, node_id = [], newest.header.node_id
         if segments:
@@ -560,7 +562,7 @@ class Wal:
             try:
                 wal._load(segments, newest, applied_index)
                 if not read_only:
-                    wal._prepare_writing(segments, newest, log)
+                    wal._prepare_for_writing(segments, newest, log)
             except BaseException:
                 wal.release()
                 raise
@@ -576,9 +578,9 @@ class Wal:
         batch = _Batch([], 0, [])
         batch.header, batch.segment = self._header(0), self._segment_at(0)
         self._create_segment(batch)
-        self._adopt(batch)
+        self._switch_segment(batch)
 
-    def _adopt(self, batch: _Batch) -> None:
+    def _switch_segment(self, batch: _Batch) -> None:
         """Direct future writes to the segment that `batch` created."""
         assert batch.segment is not None
         if self._file is not None:
@@ -588,36 +590,38 @@ class Wal:
         self._body_start = batch.offset
         self._end_offset, self._zeroed_until = batch.end_offset, batch.zeroed_until
 
-    def _load(self, segments: list[_Segment], newest: _Loaded, applied_index: int) -> None:
-        kept = newest.header.kept_position
+    def _load(self, segments: list[_Segment], newest: _LoadedSegment, applied_index: int) -> None:
+        kept_position = newest.header.kept_position
         for record in newest.records:
             if record.kind == RecordKind.KEEP:
-                kept = record.index
+                kept_position = record.index
             elif record.kind == RecordKind.MARK and record.index == CONTINUED:
-                raise _refusal(self._segment_at(record.position).path, "is missing")
+                raise _open_error(self._segment_at(record.position).path, "is missing")
         # Ignore older segments: a crash interrupted their removal.
-        self._segments = [segment for segment in segments if segment.start_position >= kept]
-        if not self._segments or self._segments[0].start_position != kept:
-            raise _refusal(self._segment_at(kept).path, "is missing")
+        self._segments = [segment for segment in segments if segment.start_position >= kept_position]
+        if not self._segments or self._segments[0].start_position != kept_position:
+            raise _open_error(self._segment_at(kept_position).path, "is missing")
         for segment, following in zip(self._segments, self._segments[1:], strict=False):
             self._replay(segment, _read_segment(self._files, segment, following.start_position, applied_index))
             self.durable_index = self.last_index
             self.unload_before(applied_index)
         self._replay(self._segments[-1], newest)
 
-    def _prepare_writing(self, segments: list[_Segment], newest: _Loaded, log: Callable[[str], None] | None) -> None:
+    def _prepare_for_writing(
+        self, segments: list[_Segment], newest: _LoadedSegment, log: Callable[[str], None] | None
+    ) -> None:
         tail = newest.tail
         self.position = self.synced_position = self._batch_start = tail.position
         self.durable_index = self.last_index
-        self._before = (self.term, self.voted_for, self.last_index, self.last_term)
+        self._state_at_batch_start = (self.term, self.voted_for, self.last_index, self.last_term)
         self._body_start, self._end_offset, self._zeroed_until = newest.body_start, tail.offset_bytes, tail.offset_bytes
         self._file = self._files.open(self._segments[-1].path)
-        self._mend(self._file, tail, log)
+        self._repair_tail(self._file, tail, log)
         self._files.sync_dir(self._directory)
         for segment in segments[: -len(self._segments)]:
             self._files.remove(segment.path)
 
-    def _mend(self, file: File, tail: Tail, log: Callable[[str], None] | None) -> None:
+    def _repair_tail(self, file: File, tail: Tail, log: Callable[[str], None] | None) -> None:
         """Erase any torn tail, and ensure that everything read from the last segment is durable.
 
         If the previous process crashed or its sync failed, the last batch may exist only in the page cache, even in
@@ -637,7 +641,7 @@ class Wal:
             file.write_at(offset, [file.read_at(offset, batch_bytes)])
         file.sync()
 
-    def _replay(self, segment: _Segment, loaded: _Loaded) -> None:
+    def _replay(self, segment: _Segment, loaded: _LoadedSegment) -> None:
         header = loaded.header
         if segment is self._segments[0]:
             self.term, self.voted_for = header.term, header.voted_for
@@ -645,11 +649,11 @@ class Wal:
         if before != (header.node_id, header.term, header.voted_for) or (
             self.entries and (self.last_index, self.last_term) != (header.last_index, header.last_term)
         ):
-            raise _damaged(segment.path, 0, "the segment does not continue the previous one")
+            raise _damage_error(segment.path, 0, "the segment does not continue the previous one")
         for record in loaded.records:
             if not self._replay_record(record):
                 offset = loaded.body_start + record.position - segment.start_position
-                raise _damaged(segment.path, offset, "the record is out of sequence")
+                raise _damage_error(segment.path, offset, "the record is out of sequence")
             if record.damage:  # the first entry of a log is never applied or sent, so its payload is not needed
                 self.damage = f"{segment.path} is damaged: {record.damage}"
                 self._truncate(0)
@@ -679,7 +683,7 @@ class Wal:
         return True
 
 
-class _Loaded(NamedTuple):
+class _LoadedSegment(NamedTuple):
     """A segment as read from disk."""
 
     header: SegmentHeader
@@ -689,14 +693,14 @@ class _Loaded(NamedTuple):
     size_bytes: int
 
 
-def _read_segment(files: Files, segment: _Segment, end_position: int | None, applied_index: int) -> _Loaded:
+def _read_segment(files: Files, segment: _Segment, end_position: int | None, applied_index: int) -> _LoadedSegment:
     path = segment.path
     try:
         data = files.read(path)
     except OSError as error:
         if lacked_by(error):
             raise
-        raise _refusal(
+        raise _open_error(
             path, f"cannot be read ({error}). Restart the node; the following applies only if the error persists"
         ) from error
     try:
@@ -705,21 +709,21 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None, app
             raise Damaged(0, f"the segment starts at position {header.start_position}, which does not match its name")
         records, tail = read_records(data, body_start, header, end_position, applied_index)
     except Damaged as error:
-        raise _damaged(path, error.offset_bytes, error.reason) from error
+        raise _damage_error(path, error.offset_bytes, error.reason) from error
     except NewerFormat as error:
         raise StartupError(
             f"{path} was written in format version {error.version}, but this kvstore only supports versions up to "
             f"{FORMAT_VERSION}. Use a newer kvstore with this data directory.",
             code="data_format_newer",
         ) from error
-    return _Loaded(header, body_start, records, tail, len(data))
+    return _LoadedSegment(header, body_start, records, tail, len(data))
 
 
-def _damaged(path: str, offset_bytes: int, reason: str) -> StartupError:
-    return _refusal(path, f"is damaged at offset {offset_bytes}: {reason}")
+def _damage_error(path: str, offset_bytes: int, reason: str) -> StartupError:
+    return _open_error(path, f"is damaged at offset {offset_bytes}: {reason}")
 
 
-def _refusal(segment_path: str, problem: str) -> StartupError:
+def _open_error(segment_path: str, problem: str) -> StartupError:
     advice = damage_advice(segment_path.rsplit("/", 2)[0])
     message = f"{segment_path} {problem}. Cannot open the log, because acknowledged writes may be missing. {advice}"
     return StartupError(message, code="wal_damaged")

@@ -26,16 +26,16 @@ from kvstore.raft.wire.transport import Connection, Identity, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
-_HALF = 16  # hexadecimal digits
+_HALF_ID_LENGTH = 16  # hexadecimal digits
 # The delay before the first warning about missing members, which leaves time to start the nodes by hand.
-_REMIND_S = 10.0
+_REMINDER_DELAY_S = 10.0
 
 
 def _hash(*parts: str) -> str:
     digest = hashlib.sha256()
     for part in (part.encode(errors="surrogateescape") for part in parts):
         digest.update(len(part).to_bytes(4, "big") + part)
-    return digest.hexdigest()[: 2 * _HALF]
+    return digest.hexdigest()[: 2 * _HALF_ID_LENGTH]
 
 
 def bootstrap_hash(names: Iterable[str], token: str) -> str:
@@ -46,19 +46,19 @@ def bootstrap_hash(names: Iterable[str], token: str) -> str:
     return _hash("kvstore cluster 1", token, *sorted(names))
 
 
-def bootstrapped_id(settings_hash: str, node_ids: Iterable[str]) -> str:
+def derive_cluster_id(settings_hash: str, node_ids: Iterable[str]) -> str:
     """Derive the cluster id from a `bootstrap_hash` and the initial node ids."""
-    return settings_hash[:_HALF] + _hash(settings_hash, *sorted(node_ids))[:_HALF]
+    return settings_hash[:_HALF_ID_LENGTH] + _hash(settings_hash, *sorted(node_ids))[:_HALF_ID_LENGTH]
 
 
-def from_backup(settings_hash: str, backup_sha256: bytes) -> str:
+def restored_bootstrap_hash(settings_hash: str, backup_sha256: bytes) -> str:
     """Bind a `bootstrap_hash` to a backup, so that only nodes restored from that backup can form a cluster."""
-    return settings_hash[:_HALF] + _hash(settings_hash, backup_sha256.hex())[:_HALF]
+    return settings_hash[:_HALF_ID_LENGTH] + _hash(settings_hash, backup_sha256.hex())[:_HALF_ID_LENGTH]
 
 
 def was_bootstrapped_with(cluster_id: str, settings_hash: str) -> bool:
     """Return whether a cluster id was derived from the same member names and token as `settings_hash`."""
-    return cluster_id[:_HALF] == settings_hash[:_HALF]
+    return cluster_id[:_HALF_ID_LENGTH] == settings_hash[:_HALF_ID_LENGTH]
 
 
 class Bootstrap:
@@ -78,10 +78,10 @@ class Bootstrap:
         self._settings_hash = settings_hash
         self._own = own
         self._listen_address = listen_address
-        self._others = {member.name: member.peer_address for member in members if member.name != own.name}
+        self._peers = {member.name: member.peer_address for member in members if member.name != own.name}
         self._node_ids = {own.name: own.node_id}
-        self._told: dict[str, bytes] = {}  # the cluster id that each peer last proposed
-        self._objections: dict[str, str] = {}  # why we cannot bootstrap with each peer
+        self._proposals: dict[str, bytes] = {}  # the cluster id that each peer last proposed
+        self._conflicts: dict[str, str] = {}  # why we cannot bootstrap with each peer
         self._bootstrapped: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
         self._reminder = Countdown(env.scheduler.call_later)
         identity = Identity(NOT_BOOTSTRAPPED + settings_hash, own.name, own.node_id)
@@ -95,9 +95,9 @@ class Bootstrap:
         try:
             if self._listen_address:
                 await self._transport.start()
-            self._transport.set_peers(self._others)
-            self._reminder.start(_REMIND_S, self._remind)
-            self._decide()
+            self._transport.set_peers(self._peers)
+            self._reminder.start(_REMINDER_DELAY_S, self._remind)
+            self._check_agreement()
             return await self._bootstrapped
         finally:
             self._reminder.stop()
@@ -106,38 +106,38 @@ class Bootstrap:
     @property
     def why_waiting(self) -> str:
         """An explanation for the operator of why this node is still waiting."""
-        if self._objections:
-            return self._objections[min(self._objections)]
-        missing = [name for name in self._others if not self._transport.connected(name)] or list(self._others)
+        if self._conflicts:
+            return self._conflicts[min(self._conflicts)]
+        missing = [name for name in self._peers if not self._transport.connected(name)] or list(self._peers)
         return (
             f"{self._own.name} has no cluster yet and is waiting for {', '.join(sorted(missing))}: a new cluster "
             "forms only when all its initial members are running and none already belongs to a cluster. If this "
             'node has lost its disk, see "Nodes have lost their disks" in docs/operate/operations.md'
         )
 
-    def met_other(self, identity: Identity) -> None:
+    def on_cluster_mismatch(self, identity: Identity) -> None:
         """Handle a peer that is already bootstrapped, or is bootstrapping with different settings."""
-        name, own = identity.name, self._own.name
-        if name not in self._others or self._bootstrapped.done():
+        name, own_name = identity.name, self._own.name
+        if name not in self._peers or self._bootstrapped.done():
             return
         founders = identity.founders
-        if self._own.node_id in founders and identity.cluster_id == bootstrapped_id(self._settings_hash, founders):
+        if self._own.node_id in founders and identity.cluster_id == derive_cluster_id(self._settings_hash, founders):
             self._bootstrapped.set_result(founders)
             return
         if identity.cluster_id.startswith(NOT_BOOTSTRAPPED):
-            objection = (
-                f"{own} and {name} cannot form a cluster: give both the same names in --peers and the same cluster "
+            conflict = (
+                f"{own_name} and {name} cannot form a cluster: give both the same names in --peers and the same cluster "
                 "token. If one of them was restored, restore the same backup on both"
             )
         else:
-            objection = (
-                f"{name} belongs to cluster {identity.cluster_id}, but the data directory of {own} does not, so {own} "
-                f"cannot join. If it has lost its disk, stop it, run `kvstore leave {own}`, and then `kvstore join`. "
+            conflict = (
+                f"{name} belongs to cluster {identity.cluster_id}, but the data directory of {own_name} does not, so {own_name} "
+                f"cannot join. If it has lost its disk, stop it, run `kvstore leave {own_name}`, and then `kvstore join`. "
                 f"If most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover --help`"
             )
-        if self._objections.get(name) != objection:
-            self._objections[name] = objection
-            self._log.error("no cluster", code="wrong_cluster", message=objection)
+        if self._conflicts.get(name) != conflict:
+            self._conflicts[name] = conflict
+            self._log.error("no cluster", code="wrong_cluster", message=conflict)
 
     # --- called by the transport --------------------------------------------------------------------------------------
 
@@ -145,20 +145,20 @@ class Bootstrap:
         refusal = self.judge(identity)
         if refusal is None and self._node_ids.get(identity.name) != identity.node_id:
             self._node_ids[identity.name] = identity.node_id
-            for name in self._others:
+            for name in self._peers:
                 self.peer_up(name)
         if refusal is None:
-            self._objections.pop(identity.name, None)
+            self._conflicts.pop(identity.name, None)
         return refusal
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
-        if identity.name in self._others:
+        if identity.name in self._peers:
             return None
         return "member_unknown", f"{identity.name} is not an initial member of this cluster"
 
     def peer_up(self, name: str) -> None:
-        if proposed := self._proposed():
-            self._transport.send(name, proposed)
+        if proposal := self._own_proposal():
+            self._transport.send(name, proposal)
 
     def peer_down(self, name: str) -> None:
         """Do nothing, because a peer's proposal remains valid after it disconnects."""
@@ -167,27 +167,27 @@ class Bootstrap:
         """Do nothing, because proposals are too small to fill the queue."""
 
     def received(self, name: str, body: bytes) -> None:
-        self._told[name] = body
-        self._decide()
+        self._proposals[name] = body
+        self._check_agreement()
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _proposed(self) -> bytes:
+    def _own_proposal(self) -> bytes:
         """Return the cluster id to propose, or b"" until all initial node ids are known."""
-        is_complete = len(self._node_ids) > len(self._others)
-        return bootstrapped_id(self._settings_hash, self._node_ids.values()).encode() if is_complete else b""
+        is_complete = len(self._node_ids) > len(self._peers)
+        return derive_cluster_id(self._settings_hash, self._node_ids.values()).encode() if is_complete else b""
 
-    def _decide(self) -> None:
-        proposed = self._proposed()
+    def _check_agreement(self) -> None:
+        proposal = self._own_proposal()
         if (
-            proposed
-            and all(self._told.get(name) == proposed for name in self._others)
+            proposal
+            and all(self._proposals.get(name) == proposal for name in self._peers)
             and not self._bootstrapped.done()
         ):
             self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
     def _remind(self) -> None:
-        self._reminder.start(6 * _REMIND_S, self._remind)
+        self._reminder.start(6 * _REMINDER_DELAY_S, self._remind)
         self._log.warning("no cluster yet", message=self.why_waiting)
 
 
@@ -203,5 +203,5 @@ class _BootstrapTransport(Transport):
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
         refusal = super().judge(connection, hello)
         if refusal is not None and refusal[0] in ("wrong_cluster", "unavailable"):
-            self._bootstrap.met_other(hello.identity)
+            self._bootstrap.on_cluster_mismatch(hello.identity)
         return refusal

@@ -26,10 +26,10 @@ from kvstore.raft.wire.messages import Message, TimeoutNow
 from kvstore.system.env import Log
 
 # A new voter that is far behind would delay commits. Catching up on this many entries takes under a second.
-PROMOTE_BEHIND_MAX = 1000
+PROMOTION_LAG_MAX = 1000
 # The interval for resending `TimeoutNow`, which is idempotent. It may be lost, or arrive too early: a target that has
 # just installed a snapshot does not know the leader until the next heartbeat.
-TELL_AGAIN_S = 0.1
+RESEND_INTERVAL_S = 0.1
 
 Done = Callable[[KvError | None], None]
 
@@ -71,8 +71,8 @@ class Changes:
         wal: Wal,
         send: Callable[[str, Message], None],
         log: Log,
-        hears_within_s: float = 1.0,
-        certify: Callable[[Configuration], Configuration] = lambda changed: changed,
+        contact_timeout_s: float = 1.0,
+        certify: Callable[[Configuration], Configuration] = lambda new_config: new_config,
     ) -> None:
         self._certify = certify
         self._name = name
@@ -81,9 +81,9 @@ class Changes:
         self._send = send
         self._log = log
         self.members = Configuration()
-        self._proposed = False  # a proposed change has not completed yet
-        self._hears_within_s = hears_within_s
-        self._leads_since: float | None = None
+        self._has_pending_change = False  # a proposed change has not completed yet
+        self._contact_timeout_s = contact_timeout_s
+        self._leader_since: float | None = None
         self._now = 0.0
         self._transfer: _LeadershipTransfer | None = None
 
@@ -93,9 +93,9 @@ class Changes:
         """Add a non-voting member, unless it is known not to support `version`."""
 
         def change() -> Configuration:
-            changed = self.members.add_learner(member)
-            self._understands(changed, member.name, version)
-            return changed
+            new_config = self.members.add_learner(member)
+            self._supports_version(new_config, member.name, version)
+            return new_config
 
         self._change(change, done)
 
@@ -106,40 +106,40 @@ class Changes:
         """
 
         def change() -> Configuration:
-            alive, held = self._leader.alive(), self._leader.match_index(name)
+            alive, match_index = self._leader.alive(), self._leader.match_index(name)
             address = self.members.check_learner(name).peer_address
-            understands = self._understands(self.members, name, version)
-            if name not in alive or not understands:
+            is_compatible = self._supports_version(self.members, name, version)
+            if name not in alive or not is_compatible:
                 raise Refused(
                     f"cannot promote {name}: the leader, {self._name}, has no contact with it at {address}. Check "
                     f"that {name} is running and reachable at this address",
                     code="member_unreachable",
                 )
-            changed = self.members.promote(name, alive)
-            if not held:
+            new_config = self.members.promote(name, alive)
+            if not match_index:
                 raise Refused(f"{name} has no entries yet; wait until it has caught up", code="not_caught_up")
-            behind = self._leader.committed - held
-            if behind > PROMOTE_BEHIND_MAX:
-                raise Refused(f"{name} is {behind} entries behind; wait until it has caught up", code="not_caught_up")
-            return changed
+            lag = self._leader.committed - match_index
+            if lag > PROMOTION_LAG_MAX:
+                raise Refused(f"{name} is {lag} entries behind; wait until it has caught up", code="not_caught_up")
+            return new_config
 
         self._change(change, done)
 
-    def _understands(self, members: Configuration, name: str, version: int) -> bool:
+    def _supports_version(self, members: Configuration, name: str, version: int) -> bool:
         """Return whether a member is known to support `version`.
 
         Raises `StartupError(data_format_newer)` if it reported an older version, and so would fail on the next entry.
         """
         member = members.get(name)
         assert member is not None
-        said = self._leader.version_of(name, member.node_id)
-        if 0 < said < version:
+        reported_version = self._leader.version_of(name, member.node_id)
+        if 0 < reported_version < version:
             raise StartupError(
-                f"{name} only supports versions up to {said}, but the cluster is at {version}: upgrade kvstore on "
+                f"{name} only supports versions up to {reported_version}, but the cluster is at {version}: upgrade kvstore on "
                 "that node",
                 code="data_format_newer",
             )
-        return said >= version
+        return reported_version >= version
 
     def remove(self, name: str, done: Done, force: bool = False) -> None:
         """Remove a member. `force` skips the check that a quorum of the remaining voters is alive.
@@ -148,60 +148,60 @@ class Changes:
         """
 
         def change() -> Configuration:
-            changed = self.members.remove(name, self.members.voters if force else self._leader.alive())
+            new_config = self.members.remove(name, self.members.voters if force else self._leader.alive())
             if name == self._name:
                 raise Refused(
                     f"{name} is the leader: transfer leadership first (`kvstore leave` does both)",
                     code="cannot_remove_leader",
                 )
-            return changed
+            return new_config
 
         self._change(change, done)
 
-    def identify(self, seen: dict[str, Member]) -> bool:
+    def identify(self, reported: dict[str, Member]) -> bool:
         """Record the node ids, keys and addresses that members reported. Return False if the caller should retry.
 
         The recorded node id later reveals whether a node has lost its disk.
         """
-        identified = self._certify(self.members.identify(seen))
-        if identified != self.members:
-            if not self._leader.accepting or self._under_way():
+        updated = self._certify(self.members.identify(reported))
+        if updated != self.members:
+            if not self._leader.accepting or self._is_change_blocked():
                 return False
-            self._propose(identified, lambda _error: None)
+            self._propose(updated, lambda _error: None)
         return True
 
     def _change(self, change: Callable[[], Configuration], done: Done) -> None:
         if not self._leader.accepting:
             done(Unavailable("this node is not the leader", code="not_leader"))
-        elif self._under_way():
+        elif self._is_change_blocked():
             done(Unavailable("another membership change is in progress; try again", code="membership_busy"))
         else:
             try:
-                changed = change()
+                new_config = change()
             except (Refused, StartupError) as error:
-                new = self._leads_since is None or self._now - self._leads_since < self._hears_within_s
-                if error.code in ("would_lose_quorum", "member_unreachable") and new:
-                    why = f"{self._name} was just elected and has not heard from all members yet; try again"
-                    done(Unavailable(why, code="membership_busy"))
+                is_new_leader = self._leader_since is None or self._now - self._leader_since < self._contact_timeout_s
+                if error.code in ("would_lose_quorum", "member_unreachable") and is_new_leader:
+                    reason = f"{self._name} was just elected and has not heard from all members yet; try again"
+                    done(Unavailable(reason, code="membership_busy"))
                 else:
                     done(error)
                 return
-            self._propose(self._certify(changed), done)
+            self._propose(self._certify(new_config), done)
 
-    def _propose(self, changed: Configuration, done: Done) -> None:
-        described = [f"{member.name}{'' if member.voter else ' (learner)'}" for member in changed.members]
-        self._log.info("membership change", members=described)
-        self._proposed = True
+    def _propose(self, new_config: Configuration, done: Done) -> None:
+        labels = [f"{member.name}{'' if member.voter else ' (learner)'}" for member in new_config.members]
+        self._log.info("membership change", members=labels)
+        self._has_pending_change = True
 
-        def finished(_result: Any, error: KvError | None) -> None:
-            self._proposed = False
+        def on_done(_result: Any, error: KvError | None) -> None:
+            self._has_pending_change = False
             done(error)
 
-        self._leader.propose_entry(changed.entry(), finished)
+        self._leader.propose_entry(new_config.entry(), on_done)
 
-    def _under_way(self) -> bool:
+    def _is_change_blocked(self) -> bool:
         wal, committed = self._wal, self._leader.committed
-        if self._proposed or wal.term_at(committed) != self._leader.term:
+        if self._has_pending_change or wal.term_at(committed) != self._leader.term:
             return True
         return any(entry[0][0] == EntryKind.MEMBERS for entry in wal.entries[committed + 1 - wal.first_index :])
 
@@ -237,36 +237,36 @@ class Changes:
         target = name or max(sorted(candidates), key=self._leader.match_index, default="")
         if target not in candidates:
             if name == self._name:
-                why = f"{name} is already the leader"
+                reason = f"{name} is already the leader"
             elif name:
                 address = next(member.peer_address for member in self.members.members if member.name == name)
-                why = f"the leader, {self._name}, has no contact with {name} at {address}; leadership is unchanged"
+                reason = f"the leader, {self._name}, has no contact with {name} at {address}; leadership is unchanged"
             else:
-                why = f"the leader, {self._name}, has no contact with any other voter; leadership is unchanged"
-            done(Unavailable(why, code="transfer_failed"))
+                reason = f"the leader, {self._name}, has no contact with any other voter; leadership is unchanged"
+            done(Unavailable(reason, code="transfer_failed"))
             return
         self._transfer = _LeadershipTransfer(target, deadline, done)
 
     def step(self, now: float) -> None:
         """Advance the leadership transfer. The leader calls this once per loop iteration."""
         self._now = now
-        if self._leads_since is None:
-            self._leads_since = now
+        if self._leader_since is None:
+            self._leader_since = now
         transfer = self._transfer
         if transfer is None:
             return
         if now > transfer.deadline:
             self._transfer = None
-            why = f"{transfer.target} did not take over in time; leadership is unchanged"
-            transfer.done(Unavailable(why, code="transfer_failed"))
+            reason = f"{transfer.target} did not take over in time; leadership is unchanged"
+            transfer.done(Unavailable(reason, code="transfer_failed"))
         elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:
-            transfer.sent, transfer.next_tell = True, now + TELL_AGAIN_S
+            transfer.sent, transfer.next_tell = True, now + RESEND_INTERVAL_S
             self._send(transfer.target, TimeoutNow(self._leader.term))
 
     def leadership_lost(self) -> None:
         """Complete the transfer, which counts as successful if `TimeoutNow` was sent."""
-        self._leads_since = None
+        self._leader_since = None
         transfer, self._transfer = self._transfer, None
         if transfer is not None:
-            why = f"leadership was lost before {transfer.target} had caught up"
-            transfer.done(None if transfer.sent else Unavailable(why, code="transfer_failed"))
+            reason = f"leadership was lost before {transfer.target} had caught up"
+            transfer.done(None if transfer.sent else Unavailable(reason, code="transfer_failed"))

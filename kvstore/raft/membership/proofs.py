@@ -41,10 +41,10 @@ class NodeKey:
         self.public = self._private.public_key().public_bytes_raw()
 
     @staticmethod
-    def open(files: Files, chance: RandomSource, path: str) -> NodeKey:
+    def open(files: Files, rng: RandomSource, path: str) -> NodeKey:
         """Read the key at `path`, generating it if necessary. Raises OSError or `StartupError(state_damaged)`."""
         if not files.exists(path):
-            secret = chance.getrandbits(8 * KEY_BYTES).to_bytes(KEY_BYTES)
+            secret = rng.getrandbits(8 * KEY_BYTES).to_bytes(KEY_BYTES)
             files.replace(path, secret + NodeKey(secret).public)  # the public key also serves as a checksum
         return NodeKey.read(files, path)
 
@@ -53,16 +53,16 @@ class NodeKey:
         stored = files.read(path)
         key = NodeKey(stored[:KEY_BYTES].ljust(KEY_BYTES))
         if stored[KEY_BYTES:] != key.public:
-            raise _lost_key(path)
+            raise _lost_key_error(path)
         return key
 
-    def introduce(self, identity: Identity, to: str) -> Identity:
+    def introduce(self, identity: Identity, recipient: str) -> Identity:
         """Return `identity`, signed for the node named `recipient`."""
-        return msgspec.structs.replace(identity, signature=self._private.sign(_introduction(identity, to)))
+        return msgspec.structs.replace(identity, signature=self._private.sign(_identity_payload(identity, recipient)))
 
     def admit(self, cluster_id: str, key: bytes, number: int) -> Admission:
         """Certify that the holder of `key` is a voter in configuration `number`."""
-        return Admission(number, self.public, self._private.sign(_admission(cluster_id, key, number)))
+        return Admission(number, self.public, self._private.sign(_admission_payload(cluster_id, key, number)))
 
 
 class LostKey(StartupError):
@@ -73,10 +73,10 @@ def check_key(files: Files, path: str, credential: Credential | None) -> None:
     """Raise `LostKey` if the key in `path` is damaged, or does not match the node's `credential`. Writes nothing."""
     public = NodeKey.read(files, path).public if files.exists(path) else b""
     if credential is not None and credential.key != public:
-        raise _lost_key(path)
+        raise _lost_key_error(path)
 
 
-def _lost_key(path: str) -> LostKey:
+def _lost_key_error(path: str) -> LostKey:
     return LostKey(
         f"{path} is damaged, or is not the key with which this node became a member: restore the original file, or "
         "replace this node (`kvstore leave`, then `kvstore join` with a new directory). If a majority of the nodes "
@@ -85,65 +85,76 @@ def _lost_key(path: str) -> LostKey:
     )
 
 
-def _introduction(who: Identity, to: str) -> bytes:
-    addresses = who.peer_address, who.client_address
+def _identity_payload(identity: Identity, recipient: str) -> bytes:
+    addresses = identity.peer_address, identity.client_address
     return msgspec.msgpack.encode(
-        ("identity", to, who.cluster_id, who.name, who.node_id, addresses, who.member_at, who.version)
+        (
+            "identity",
+            recipient,
+            identity.cluster_id,
+            identity.name,
+            identity.node_id,
+            addresses,
+            identity.member_at,
+            identity.version,
+        )
     )
 
 
-def _admission(cluster_id: str, key: bytes, number: int) -> bytes:
+def _admission_payload(cluster_id: str, key: bytes, number: int) -> bytes:
     return msgspec.msgpack.encode(("admission", cluster_id, key, number))
 
 
 @lru_cache(maxsize=256)  # open connections are rechecked often, and verification takes about 0.2 ms
-def _is_signed(key: bytes, signature: bytes, text: bytes) -> bool:
+def _verify(key: bytes, signature: bytes, payload: bytes) -> bool:
     try:
-        Ed25519PublicKey.from_public_bytes(key).verify(signature, text)
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, payload)
     except (InvalidSignature, ValueError):
         return False
     return True
 
 
-def is_signed(identity: Identity, to: str) -> bool:
+def is_signed(identity: Identity, recipient: str) -> bool:
     """Return whether the holder of `identity.key` signed this identity for `recipient`."""
-    return _is_signed(identity.key, identity.signature, _introduction(identity, to))
+    return _verify(identity.key, identity.signature, _identity_payload(identity, recipient))
 
 
-def is_admitted(identity: Identity, known: Configuration) -> bool:
+def is_admitted(identity: Identity, trusted: Configuration) -> bool:
     """Return whether the node's chain proves that it was promoted after the `trusted` configuration."""
-    roots = {credential.key for credential in known.credentials if known.is_voter(credential.name)}
+    roots = {credential.key for credential in trusted.credentials if trusted.is_voter(credential.name)}
     key, to_check = identity.key, []
     for admission in reversed(identity.admissions):
-        if admission.number <= known.number:
+        if admission.number <= trusted.number:
             return False
-        to_check.append((admission.signer, admission.signature, _admission(identity.cluster_id, key, admission.number)))
+        to_check.append(
+            (admission.signer, admission.signature, _admission_payload(identity.cluster_id, key, admission.number))
+        )
         if admission.signer in roots:
             # Verify the oldest first, so that a forged chain costs only one check.
-            return all(_is_signed(*signed) for signed in reversed(to_check))
+            return all(_verify(*signed) for signed in reversed(to_check))
         key = admission.signer
     return False
 
 
-def certified(
-    before: Configuration, after: Configuration, reported: Mapping[str, bytes], leader: Identity, key: NodeKey
+def certify(
+    before: Configuration, after: Configuration, reported_keys: Mapping[str, bytes], leader: Identity, key: NodeKey
 ) -> Configuration:
     """Return `after` with credentials, numbered as the successor of `before`, or `before` if nothing has changed.
 
     `reported_keys` maps member names to public keys. No keys are recorded until every member has reported one, and a
     recorded key is never replaced.
     """
-    if not before.number and any(member.name not in reported for member in after.members):
+    if not before.number and any(member.name not in reported_keys for member in after.members):
         return after
     number, credentials = before.number + 1, []
     for member in after.members:
-        known = before.credential(member.name, member.node_id)
-        if known is None and member.name not in reported:
+        existing = before.credential(member.name, member.node_id)
+        if existing is None and member.name not in reported_keys:
             continue
-        credential = known or Credential(member.name, reported[member.name])
-        if before.number and member.voter and not (known and before.is_voter(member.name)):
+        credential = existing or Credential(member.name, reported_keys[member.name])
+        if before.number and member.voter and not (existing and before.is_voter(member.name)):
             chain = (*leader.admissions, key.admit(leader.cluster_id, credential.key, number))
             credential = msgspec.structs.replace(credential, admissions=chain[-CHAIN_MAX:])
         credentials.append(credential)
-    made = Configuration(after.members, before.number, tuple(credentials), leader.cluster_id)
-    return before if made == before else msgspec.structs.replace(made, number=number)
+    certified = Configuration(after.members, before.number, tuple(credentials), leader.cluster_id)
+    return before if certified == before else msgspec.structs.replace(certified, number=number)

@@ -44,9 +44,9 @@ from kvstore.raft.wire.transport import Identity
 # The number of non-members to track, which allows for every member having been replaced. Before keys are recorded, and
 # without TLS, an attacker could otherwise make this node dial any number of addresses.
 UNKNOWN_MAX = MEMBERS_MAX
-_NOWHERE = (0, 0)
+_NO_POSITION = (0, 0)
 # Includes `PreVote`, which is harmless, and which a learner sends to find out whether it was removed.
-_OF_LEARNERS = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, SnapshotRequest, StateDigest)
+_LEARNER_MESSAGES = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, SnapshotRequest, StateDigest)
 
 
 def own_identity(config: RaftConfig, node_id: str, key: bytes = b"") -> Identity:
@@ -78,29 +78,33 @@ class Roster:
         self._configured = {member.name: member.peer_address for member in configured}
         self._seen: dict[str, Identity] = {}
         self._members = self._committed = Configuration()
-        self._members_at = self._committed_at = _NOWHERE
+        self._members_at = self._committed_at = _NO_POSITION
         self.voters: frozenset[str] = frozenset()
 
     def set_members(
-        self, members: Configuration, at: tuple[int, int], committed: Configuration, committed_at: tuple[int, int]
+        self,
+        members: Configuration,
+        members_at: tuple[int, int],
+        committed: Configuration,
+        committed_at: tuple[int, int],
     ) -> None:
         """Set the current and the committed configuration, each with a (term, index) at which it is in effect."""
         members, committed = members.within(self.own.cluster_id), committed.within(self.own.cluster_id)
-        self._members, self._members_at = members, at
+        self._members, self._members_at = members, members_at
         self._committed, self._committed_at = committed, committed_at
         name, node_id = self.own.name, self.own.node_id
         if not members.holds(name, node_id):
-            members, at = committed, committed_at if committed.holds(name, node_id) else _NOWHERE
+            members, members_at = committed, committed_at if committed.holds(name, node_id) else _NO_POSITION
         credential = members.credential(name, node_id)
         self.own = msgspec.structs.replace(
-            self.own, member_at=at, admissions=credential.admissions if credential else ()
+            self.own, member_at=members_at, admissions=credential.admissions if credential else ()
         )
-        self._seen = {name: seen for name, seen in self._seen.items() if self.judge(seen) is None}
-        self._find_voters()
+        self._seen = {name: identity for name, identity in self._seen.items() if self.judge(identity) is None}
+        self._update_voters()
 
-    def _find_voters(self) -> None:
-        proven = {name for name, seen in self._seen.items() if self._is_admitted(seen)}
-        self.voters = self._members.voters | self._committed.voters | proven
+    def _update_voters(self) -> None:
+        admitted = {name for name, identity in self._seen.items() if self._is_admitted(identity)}
+        self.voters = self._members.voters | self._committed.voters | admitted
 
     # --- authorisation ------------------------------------------------------------------------------------------------
 
@@ -119,42 +123,45 @@ class Roster:
             return None
         if not self._committed.number and (member is None or identity.member_at > self._members_at):
             return None
-        return self._refusal(identity, is_name_taken=member is not None)
+        return self._rejection_reason(identity, is_name_taken=member is not None)
 
     def _is_admitted(self, identity: Identity) -> bool:
         return proofs.is_admitted(identity, self._committed) and proofs.is_signed(identity, self.own.name)
 
-    def _refusal(self, identity: Identity, *, is_name_taken: bool) -> tuple[str, str]:
-        name, us = identity.name, self.own.name
-        if _NOWHERE < identity.member_at <= self._committed_at:
+    def _rejection_reason(self, identity: Identity, *, is_name_taken: bool) -> tuple[str, str]:
+        name, own_name = identity.name, self.own.name
+        if _NO_POSITION < identity.member_at <= self._committed_at:
             return "removed_from_cluster", f"{name} was removed from the cluster"
         if is_name_taken and identity.member_at <= self._members_at:
             return "node_identity_changed", (
                 f"node id {identity.node_id} does not match the one recorded for member {name}: its data directory "
                 f"was lost or swapped. Remove it with `kvstore leave {name}`, then join it again"
             )
-        if identity.member_at == _NOWHERE:
+        if identity.member_at == _NO_POSITION:
             return "not_a_member", f"{name} is not a member yet; add it with `kvstore join`"
-        return "member_unknown", f"{us} does not recognise {name} as a member yet, and has no proof of its admission"
+        return (
+            "member_unknown",
+            f"{own_name} does not recognise {name} as a member yet, and has no proof of its admission",
+        )
 
     def may_lead(self, peer: str, leader: str) -> bool:
         """Return whether the peer may lead or request votes. `leader` is the current leader, or "" if unknown."""
         return peer in self.voters or (not self._committed.number and leader in ("", peer))
 
-    def may_say(self, peer: str, message: Message, leader: str) -> bool:
+    def may_send(self, peer: str, message: Message, leader: str) -> bool:
         """Return whether the peer may send this message. `leader` is the current leader, or "" if unknown."""
         if self.may_lead(peer, leader):
             return True
         if self._members.get(peer) is None and self._committed.get(peer) is None:
             return isinstance(message, PreVote) and not self._committed.number  # the reply reports its removal
-        return isinstance(message, _OF_LEARNERS) or (isinstance(message, PreVoteReply) and not message.removed)
+        return isinstance(message, _LEARNER_MESSAGES) or (isinstance(message, PreVoteReply) and not message.removed)
 
     def is_removed_by(self, peer: str, code: str) -> bool:
         """Return whether the peer's rejection of our handshake means that this node was removed."""
         name, node_id = self.own.name, self.own.node_id
         if peer not in self.voters:
             return False
-        if self.own.member_at == _NOWHERE:  # an initial member that never saw its id recorded
+        if self.own.member_at == _NO_POSITION:  # an initial member that never saw its id recorded
             return code == "not_a_member" and name in self._configured and self._members.is_voter(name)
         # If this node's addition is uncommitted, the entry may have been lost, and the node may join again.
         return code == "removed_from_cluster" and (self._committed.holds(name, node_id) or self._members.is_voter(name))
@@ -163,13 +170,13 @@ class Roster:
 
     def note(self, identity: Identity) -> bool:
         """Record an accepted node's identity, and return whether it is new or has changed."""
-        news = self._seen.get(identity.name) != identity
+        is_new = self._seen.get(identity.name) != identity
         self._seen[identity.name] = identity
         unknown = [name for name in self._seen if self._members.get(name) is None]
         if len(unknown) > UNKNOWN_MAX:
             del self._seen[unknown[0]]
-        self._find_voters()
-        return news
+        self._update_voters()
+        return is_new
 
     def remembers(self, name: str) -> bool:
         """Return whether a node of this name was accepted and has not been evicted since."""
@@ -179,23 +186,29 @@ class Roster:
     def seen(self) -> dict[str, Member]:
         """The addresses and ids that nodes have reported, including this node's own."""
         return {
-            seen.name: Member(seen.name, seen.peer_address, seen.client_address, seen.node_id, False)
-            for seen in (*self._seen.values(), self.own)
+            identity.name: Member(
+                identity.name, identity.peer_address, identity.client_address, identity.node_id, False
+            )
+            for identity in (*self._seen.values(), self.own)
         }
 
-    def _reported(self, name: str, node_id: str) -> Identity | None:
-        seen = self.own if name == self.own.name else self._seen.get(name)
-        return seen if seen is not None and node_id in ("", seen.node_id) else None
+    def _get_identity(self, name: str, node_id: str) -> Identity | None:
+        identity = self.own if name == self.own.name else self._seen.get(name)
+        return identity if identity is not None and node_id in ("", identity.node_id) else None
 
-    def keys_of(self, members: Configuration) -> dict[str, bytes]:
+    def keys_of(self, config: Configuration) -> dict[str, bytes]:
         """Return the public keys that these members have presented, by name."""
-        reported = (self._reported(member.name, member.node_id) for member in members.members if member.node_id)
-        return {seen.name: seen.key for seen in reported if seen is not None and len(seen.key) == proofs.KEY_BYTES}
+        reported = (self._get_identity(member.name, member.node_id) for member in config.members if member.node_id)
+        return {
+            identity.name: identity.key
+            for identity in reported
+            if identity is not None and len(identity.key) == proofs.KEY_BYTES
+        }
 
     def version_of(self, name: str, node_id: str) -> int:
         """Return the version that a node supports, or 0 if unknown. An empty `node_id` matches any id."""
-        seen = self._reported(name, node_id)
-        return 0 if seen is None else seen.version
+        identity = self._get_identity(name, node_id)
+        return 0 if identity is None else identity.version
 
     @property
     def common_version(self) -> int:
@@ -205,18 +218,20 @@ class Roster:
     def addresses(self) -> dict[str, str]:
         """Return each peer's last reported address, defaulting to the one in the configuration."""
         addresses = {member.name: member.peer_address for member in self._members.members}
-        addresses.update((name, seen.peer_address) for name, seen in self._seen.items() if seen.peer_address)
+        addresses.update(
+            (name, identity.peer_address) for name, identity in self._seen.items() if identity.peer_address
+        )
         addresses.pop(self.own.name, None)
         return addresses
 
-    def other_addresses(self) -> dict[str, list[str]]:
+    def fallback_addresses(self) -> dict[str, list[str]]:
         """Return each peer's alternative addresses, from the configuration and from this node's settings.
 
         These let the nodes find each other after all of them have moved. Peers are authenticated as usual.
         """
-        others: dict[str, list[str]] = {}
+        fallbacks: dict[str, list[str]] = {}
         for name, address in self.addresses().items():
             member = self._members.get(name)
-            known = (member.peer_address if member is not None else "", self._configured.get(name, ""))
-            others[name] = [other for other in dict.fromkeys(known) if other not in ("", address)]
-        return others
+            candidates = (member.peer_address if member is not None else "", self._configured.get(name, ""))
+            fallbacks[name] = [candidate for candidate in dict.fromkeys(candidates) if candidate not in ("", address)]
+        return fallbacks

@@ -48,7 +48,7 @@ class Credential(msgspec.Struct, array_like=True, frozen=True):
     admissions: tuple[Admission, ...] = ()
 
 
-class _Stored(msgspec.Struct, array_like=True, frozen=True):
+class _StoredConfiguration(msgspec.Struct, array_like=True, frozen=True):
     format: int
     members: tuple[Member, ...]
     number: int = 0
@@ -56,7 +56,7 @@ class _Stored(msgspec.Struct, array_like=True, frozen=True):
     cluster_id: str = ""
 
 
-class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
+class _FormatPrefix(msgspec.Struct, array_like=True, frozen=True):
     """The prefix that all configuration formats share."""
 
     format: int
@@ -83,19 +83,21 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
     def decode(payload: bytes) -> Configuration:
         """Decode a configuration. Raises `MalformedConfiguration` or `NewerConfiguration`."""
         try:
-            stored_format = msgspec.msgpack.decode(payload, type=_AnyFormat).format
+            stored_format = msgspec.msgpack.decode(payload, type=_FormatPrefix).format
             if stored_format > CONFIGURATION_FORMAT:
                 raise NewerConfiguration(
                     f"unsupported configuration format {stored_format}; this version supports {CONFIGURATION_FORMAT}"
                 )
-            stored = msgspec.msgpack.decode(payload, type=_Stored)
+            stored = msgspec.msgpack.decode(payload, type=_StoredConfiguration)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise MalformedConfiguration(str(error)) from None
         members = Configuration.of(stored.members).members
         return Configuration(members, stored.number, stored.credentials, stored.cluster_id)
 
     def encode(self) -> bytes:
-        stored = _Stored(CONFIGURATION_FORMAT, self.members, self.number, self.credentials, self.cluster_id)
+        stored = _StoredConfiguration(
+            CONFIGURATION_FORMAT, self.members, self.number, self.credentials, self.cluster_id
+        )
         return msgspec.msgpack.encode(stored)
 
     def within(self, cluster_id: str) -> Configuration:
@@ -119,8 +121,8 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 
     def credential(self, name: str, node_id: str) -> Credential | None:
         """Return the credential of the member with this name and node id; None if there is none."""
-        found = (credential for credential in self.credentials if credential.name == name)
-        return next(found, None) if self.holds(name, node_id) else None
+        matches = (credential for credential in self.credentials if credential.name == name)
+        return next(matches, None) if self.holds(name, node_id) else None
 
     def is_voter(self, name: str) -> bool:
         member = self.get(name)
@@ -142,40 +144,40 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
     def has_quorum(self, names: Collection[str]) -> bool:
         return len(self.voters.intersection(names)) >= self.quorum
 
-    def _with(self, changed: Member) -> Configuration:
-        return Configuration.of([*(member for member in self.members if member.name != changed.name), changed])
+    def _with_member(self, updated: Member) -> Configuration:
+        return Configuration.of([*(member for member in self.members if member.name != updated.name), updated])
 
     # --- changes: each returns the next configuration, or raises `Refused` --------------------------------------------
 
-    def add_learner(self, new: Member) -> Configuration:
+    def add_learner(self, learner: Member) -> Configuration:
         """Add a learner. Raises `Refused`: `member_exists`, `node_identity_changed`, `invalid_request`."""
-        known = self.get(new.name)
-        if known is not None:
-            if known.node_id and known.node_id != new.node_id:
+        existing = self.get(learner.name)
+        if existing is not None:
+            if existing.node_id and existing.node_id != learner.node_id:
                 raise Refused(
-                    f"member {new.name} is recorded with a different node id (its data directory was lost or "
-                    f"swapped): remove it with `kvstore leave {new.name}`, then join again",
+                    f"member {learner.name} is recorded with a different node id (its data directory was lost or "
+                    f"swapped): remove it with `kvstore leave {learner.name}`, then join again",
                     code="node_identity_changed",
                 )
-            raise Refused(f"a member named {new.name} already exists; choose another name", code="member_exists")
+            raise Refused(f"a member named {learner.name} already exists; choose another name", code="member_exists")
         if len(self.members) >= MEMBERS_MAX:
             raise Refused(f"a cluster can have at most {MEMBERS_MAX} members", code="invalid_request")
-        limits.check_member(new)
-        self._check_addresses(new)
-        return self._with(msgspec.structs.replace(new, voter=False))
+        limits.check_member(learner)
+        self._check_addresses(learner)
+        return self._with_member(msgspec.structs.replace(learner, voter=False))
 
-    def _check_addresses(self, new: Member) -> None:
+    def _check_addresses(self, learner: Member) -> None:
         """Check that the peer and client addresses differ, and that no other member uses them."""
-        if new.peer_address == new.client_address:
+        if learner.peer_address == learner.client_address:
             raise Refused(
-                f"{new.name} needs separate peer and client addresses; both are {new.peer_address}",
+                f"{learner.name} needs separate peer and client addresses; both are {learner.peer_address}",
                 code="invalid_request",
             )
         for member in self.members:
-            taken = {new.peer_address, new.client_address} & {member.peer_address, member.client_address} - {""}
+            taken = {learner.peer_address, learner.client_address} & {member.peer_address, member.client_address} - {""}
             if taken:
                 raise Refused(
-                    f"{min(taken)} is the address of member {member.name}: give {new.name} another address, or remove "
+                    f"{min(taken)} is the address of member {member.name}: give {learner.name} another address, or remove "
                     f"{member.name} first with `kvstore leave {member.name}`",
                     code="invalid_request",
                 )
@@ -186,37 +188,37 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         Raises `Refused`: `member_unknown`, `not_learner`, `would_lose_quorum`.
         """
         member = self.check_learner(name)
-        return self._checked(self._with(msgspec.structs.replace(member, voter=True)), alive)
+        return self._require_quorum(self._with_member(msgspec.structs.replace(member, voter=True)), alive)
 
     def check_learner(self, name: str) -> Member:
         """Return the learner of this name. Raises `Refused`: `member_unknown`, `not_learner`."""
-        member = self._known(name)
+        member = self._require_member(name)
         if member.voter:
             raise Refused(f"{name} is already a voter", code="not_learner")
         return member
 
     def remove(self, name: str, alive: Collection[str]) -> Configuration:
         """Remove a member. Raises `Refused`: `member_unknown`, `would_lose_quorum`."""
-        self._known(name)
-        return self._checked(Configuration.of(m for m in self.members if m.name != name), alive)
+        self._require_member(name)
+        return self._require_quorum(Configuration.of(member for member in self.members if member.name != name), alive)
 
-    def identify(self, seen: dict[str, Member]) -> Configuration:
+    def identify(self, reported: dict[str, Member]) -> Configuration:
         """Record the addresses and node ids that members last reported. A known node id is never replaced."""
 
-        def updated(member: Member) -> Member:
-            said = seen.get(member.name)
-            if said is None or (member.node_id and member.node_id != said.node_id):
+        def update(member: Member) -> Member:
+            report = reported.get(member.name)
+            if report is None or (member.node_id and member.node_id != report.node_id):
                 return member
             return msgspec.structs.replace(
                 member,
-                node_id=said.node_id,
-                peer_address=said.peer_address or member.peer_address,
-                client_address=said.client_address or member.client_address,
+                node_id=report.node_id,
+                peer_address=report.peer_address or member.peer_address,
+                client_address=report.client_address or member.client_address,
             )
 
-        return Configuration.of(updated(member) for member in self.members)
+        return Configuration.of(update(member) for member in self.members)
 
-    def _known(self, name: str) -> Member:
+    def _require_member(self, name: str) -> Member:
         member = self.get(name)
         if member is None:
             raise Refused(
@@ -227,22 +229,22 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 
     def check_voter(self, name: str) -> None:
         """Check that `name` is a voter. Raises `Refused`: `member_unknown`, `not_voter`."""
-        if not self._known(name).voter:
+        if not self._require_member(name).voter:
             raise Refused(
                 f"{name} is a learner and cannot become leader: promote it first with `kvstore member promote {name}`",
                 code="not_voter",
             )
 
     @staticmethod
-    def _checked(changed: Configuration, alive: Collection[str]) -> Configuration:
-        if not changed.has_quorum(alive):
-            living = sorted(changed.voters & set(alive))
+    def _require_quorum(config: Configuration, alive: Collection[str]) -> Configuration:
+        if not config.has_quorum(alive):
+            live_voters = sorted(config.voters & set(alive))
             raise Refused(
-                f"this would leave {len(living)} of {len(changed.voters)} voters alive ({', '.join(living)}), but a "
-                f"quorum is {changed.quorum}: bring a node back online first",
+                f"this would leave {len(live_voters)} of {len(config.voters)} voters alive ({', '.join(live_voters)}), but a "
+                f"quorum is {config.quorum}: bring a node back online first",
                 code="would_lose_quorum",
             )
-        return changed
+        return config
 
 
 def newest_configuration(
@@ -268,5 +270,5 @@ def committed_configuration(
 
     A change is proposed only after the previous one is committed, so only the last unapplied change is in doubt.
     """
-    waiting = [entry for entry in entries if entry[1] > applied_at[1] and entry[0][0] == EntryKind.MEMBERS]
-    return newest_configuration(waiting[:-1], applied, applied_at, initial)
+    unapplied = [entry for entry in entries if entry[1] > applied_at[1] and entry[0][0] == EntryKind.MEMBERS]
+    return newest_configuration(unapplied[:-1], applied, applied_at, initial)

@@ -151,7 +151,7 @@ class Repair:
         timeout_s = math.inf if not is_io_error(self.damage) else REOPEN_S if is_confirmed else 0
         try:
             await self._transport.start()
-            self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
+            self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
             self._asking.start(TURN_MIN_S / 4, self._ask, is_confirmed, self._env.clock.monotonic() + timeout_s)
             await self._repaired
         finally:
@@ -205,7 +205,7 @@ class Repair:
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         refusal = self.judge(identity)
         if refusal is None and self._roster.note(identity):
-            self._transport.set_peers(self._roster.addresses(), self._roster.other_addresses())
+            self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
         return refusal
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:

@@ -205,7 +205,7 @@ class Lone:
     def sync(self) -> None:
         self.flush()
         self.wal.sync()
-        self.act(self.guard.raise_acks())
+        self.act(self.guard.replay_capped_acks())
         self.flush()
 
     def flush(self) -> None:

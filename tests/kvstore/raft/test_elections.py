@@ -30,8 +30,8 @@ def test_each_deadline_is_random() -> None:
 
 def test_a_message_of_the_leader_postpones_elections() -> None:
     one = elections()
-    one.begin_pre_vote(7, "b", 100.0)
-    one.heard_leader(100.3)
+    one.start_pre_vote(7, "b", 100.0)
+    one.on_leader_contact(100.3)
     assert one.deadline == pytest.approx(101.05)
     assert one.pre_vote_term == 0
     assert one.count_pre_vote(7, "a") == set()
@@ -39,7 +39,7 @@ def test_a_message_of_the_leader_postpones_elections() -> None:
 
 def test_leader_stickiness_lasts_the_minimum_election_timeout() -> None:
     one = elections()
-    one.heard_leader(110.0)
+    one.on_leader_contact(110.0)
     assert one.sticks_to_leader(110.499)
     assert not one.sticks_to_leader(110.5)
 
@@ -52,8 +52,8 @@ def test_a_node_also_refuses_votes_after_its_start() -> None:
 
 def test_leader_stickiness_ends_when_the_connection_to_the_leader_breaks() -> None:
     one = elections()
-    one.heard_leader(110.0)
-    one.lost_leader(110.1)
+    one.on_leader_contact(110.0)
+    one.on_leader_disconnected(110.1)
     assert not one.sticks_to_leader(110.1)
     assert 110.1 < one.deadline <= 110.1 + 0.25
 
@@ -61,13 +61,13 @@ def test_leader_stickiness_ends_when_the_connection_to_the_leader_breaks() -> No
 def test_a_lost_leader_never_moves_the_deadline_back() -> None:
     one = elections()
     deadline = one.deadline
-    one.lost_leader(deadline - 0.01)
+    one.on_leader_disconnected(deadline - 0.01)
     assert one.deadline == deadline
 
 
 def test_a_pre_vote_counts_each_voter_once() -> None:
     one = elections()
-    one.begin_pre_vote(7, "b", 100.0)
+    one.start_pre_vote(7, "b", 100.0)
     assert one.count_pre_vote(7, "a") == {"a", "b"}
     assert one.count_pre_vote(7, "a") == {"a", "b"}
     assert one.count_pre_vote(7, "c") == {"a", "b", "c"}
@@ -76,7 +76,7 @@ def test_a_pre_vote_counts_each_voter_once() -> None:
 def test_a_pre_vote_for_another_term_does_not_count() -> None:
     one = elections()
     assert one.count_pre_vote(0, "a") == set()
-    one.begin_pre_vote(7, "b", 100.0)
+    one.start_pre_vote(7, "b", 100.0)
     assert one.count_pre_vote(6, "a") == set()
     one.end_pre_vote()
     assert one.count_pre_vote(7, "a") == set()
@@ -84,21 +84,21 @@ def test_a_pre_vote_for_another_term_does_not_count() -> None:
 
 def test_a_new_pre_vote_begins_with_only_its_own_vote() -> None:
     one = elections()
-    one.begin_pre_vote(7, "b", 100.0)
+    one.start_pre_vote(7, "b", 100.0)
     one.count_pre_vote(7, "a")
-    one.begin_pre_vote(7, "b", 101.0)
+    one.start_pre_vote(7, "b", 101.0)
     assert one.count_pre_vote(7, "c") == {"b", "c"}
 
 
 def test_asking_postpones_the_next_attempt() -> None:
     one = elections()
-    one.begin_pre_vote(7, "b", 105.0)
+    one.start_pre_vote(7, "b", 105.0)
     assert one.deadline == pytest.approx(105.75)
 
 
 def test_each_vote_counts_once_in_a_term() -> None:
     one = elections()
-    assert one.first_vote(3, "a")
-    assert not one.first_vote(3, "a")
-    assert one.first_vote(3, "c")
-    assert one.first_vote(4, "a")
+    assert one.record_vote(3, "a")
+    assert not one.record_vote(3, "a")
+    assert one.record_vote(3, "c")
+    assert one.record_vote(4, "a")

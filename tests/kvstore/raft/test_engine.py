@@ -14,7 +14,7 @@ from pysyncobj.node import Node
 
 from kvstore.protocol.errors import StartupError
 from kvstore.raft import engine as engine_module
-from kvstore.raft.engine import PYSYNCOBJ_VERSION, Engine, PickleRefused
+from kvstore.raft.engine import PYSYNCOBJ_VERSION, Engine, PickleDisabled
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import SystemClock
 from tests.support.fakes.files import FaultyFiles
@@ -65,7 +65,7 @@ def test_pickle_is_out_of_the_engines_reach(monkeypatch: pytest.MonkeyPatch) -> 
     engine, _ = make_engine()
     monkeypatch.setattr(pickle, "loads", lambda *_a, **_k: pytest.fail("pickle.loads was reached"))
     transmission = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
-    with pytest.raises(PickleRefused):
+    with pytest.raises(PickleDisabled):
         engine.deliver("b", {**transmission, "transmission": "finish", "data": ""})
 
 

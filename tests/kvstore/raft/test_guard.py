@@ -59,7 +59,7 @@ class Pure:
         self.elections = Elections(Draws(), ELECTION_MIN_S, ELECTION_MAX_S, 0.0)
         self.guard = Guard("b", self.engine, self.log, self.elections)
         self.guard.members = self.guard.applied_members = configuration("abc")
-        self.guard.applied_last = (self.log.last_term, self.log.last_index)
+        self.guard.last_applied = (self.log.last_term, self.log.last_index)
         self.guard.was_member = True
 
 
@@ -93,10 +93,10 @@ def test_acknowledgements_of_an_earlier_term_are_forgotten() -> None:
     pure = leading(durable=2)
     pure.guard.receive("a", AppendReply(5, 6, True), NOW)
     pure.log.durable = 5
-    assert pure.guard.raise_acks() == [DeliverAck("a", 6, True, is_news=False)]
+    assert pure.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_news=False)]
     pure.guard.term_changed()
     pure.engine.term = 6
-    assert pure.guard.raise_acks() == []
+    assert pure.guard.replay_capped_acks() == []
 
 
 def test_a_lower_term_leader_is_told_the_term() -> None:
@@ -301,11 +301,11 @@ def test_held_acknowledgements_end_with_their_term() -> None:
 def test_an_acknowledgement_beyond_the_leader_s_disk_counts_in_part_until_the_sync() -> None:
     pure = leading(durable=3)
     assert pure.guard.receive("a", AppendReply(5, 6, True), NOW) == [DeliverAck("a", 4, True)]
-    assert pure.guard.raise_acks() == [DeliverAck("a", 4, True, is_news=False)]
+    assert pure.guard.replay_capped_acks() == [DeliverAck("a", 4, True, is_news=False)]
     pure.engine.matched["a"] = 3
-    assert pure.guard.raise_acks() == []
+    assert pure.guard.replay_capped_acks() == []
     pure.log.durable = 5
-    assert pure.guard.raise_acks() == [DeliverAck("a", 6, True, is_news=False)]
+    assert pure.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_news=False)]
 
 
 def test_the_leader_commits_only_entries_on_its_own_disk() -> None:
@@ -342,7 +342,7 @@ def test_old_acknowledgements_of_a_removed_member_do_not_count() -> None:
     pure.guard.receive("a", AppendReply(5, 6, True), NOW)
     pure.log.durable = 5
     pure.guard.members = configuration("bc")
-    assert pure.guard.raise_acks() == []
+    assert pure.guard.replay_capped_acks() == []
 
 
 @pytest.mark.parametrize("next_index", [0, 7, 2**60])
@@ -806,7 +806,7 @@ def test_a_removal_that_is_not_applied_yet_proves_nothing() -> None:
     """This node's log may end with a removal that is never committed."""
     pure = Pure()
     pure.guard.members = pure.guard.applied_members = configuration("ab")
-    pure.guard.applied_last = (1, 4)
+    pure.guard.last_applied = (1, 4)
     assert not reply_to(pure, PreVote(5, 6, 5, 1)).removed
 
 
@@ -848,7 +848,7 @@ def test_a_response_to_another_question_does_not_count_as_a_removal(next_term: i
 
 def test_a_node_that_hears_from_a_leader_ignores_news_of_its_removal() -> None:
     pure = asking()
-    pure.elections.heard_leader(LATER)
+    pure.elections.on_leader_contact(LATER)
     assert pure.guard.receive("a", PreVoteReply(5, 6, False, removed=True), LATER) == []
 
 
@@ -899,7 +899,7 @@ def test_a_leader_that_hears_no_quorum_steps_down_after_an_election_timeout() ->
     lone.lead()
     lone.clock.now_s += 0.9 * ELECTION_MAX_S
     lone.receive("b", VoteReply(0))
-    lone.engine.heard_from("b")
+    lone.engine.mark_alive("b")
     lone.engine.tick()
     assert lone.engine.leader == "a"
     lone.clock.now_s += 0.2 * ELECTION_MAX_S

@@ -35,12 +35,12 @@ def test_a_follower_knows_how_far_its_leader_is() -> None:
 
 def test_a_node_is_behind_by_many_entries_or_for_a_long_time() -> None:
     lag = Lag()
-    lag.heard_append(20, applied=10, heard_before_at=100.0)
-    assert not lag.why_behind(10, 10, 101.0)
-    lag.heard_append(30, applied=15, heard_before_at=104.0)
-    assert lag.why_behind(15, 15, 101.0 + BEHIND_MAX_S) == "it is 15 entries behind"
-    assert not lag.why_behind(20, 20, 101.0 + BEHIND_MAX_S)
-    assert lag.why_behind(21 + BEHIND_MAX, 20, 101.0)
+    lag.on_append(20, applied=10, last_contact_at=100.0)
+    assert not lag.describe(10, 10, 101.0)
+    lag.on_append(30, applied=15, last_contact_at=104.0)
+    assert lag.describe(15, 15, 101.0 + BEHIND_MAX_S) == "it is 15 entries behind"
+    assert not lag.describe(20, 20, 101.0 + BEHIND_MAX_S)
+    assert lag.describe(21 + BEHIND_MAX, 20, 101.0)
 
 
 def test_a_node_that_is_behind_is_not_ready() -> None:

@@ -120,7 +120,7 @@ def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.M
 
 
 def test_a_long_log_is_dropped_in_parts_without_another_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal, "DROPPED_AT_ONCE_MAX", 4)
+    monkeypatch.setattr(wal, "DROP_BATCH_MAX", 4)
     monkeypatch.setattr(flush, "LOG_TAIL_BYTES", 0)
     cluster = three()
     leader = cluster.elect()

@@ -46,7 +46,7 @@ class Cluster:
         self.ask()
 
     def ask(self) -> None:
-        round_id = self.clocks.begin_round(self.monotonic(), self.wall_ms())
+        round_id = self.clocks.start_round(self.monotonic(), self.wall_ms())
         for name in self.up:
             self.clocks.responded(name, round_id, self.wall_ms(name), self.monotonic())
 

@@ -19,7 +19,7 @@ import kvstore
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.membership.bootstrap import bootstrap_hash, bootstrapped_id
+from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id
 from kvstore.raft.node import RaftNode
 from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.native import NativeListener
@@ -468,7 +468,11 @@ def test_the_founding_id_depends_on_names_and_token() -> None:
 
 def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
     assert bootstrap_hash(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
-    assert bootstrapped_id(OURS, ["a", "b"]) == bootstrapped_id(OURS, ["b", "a"]) != bootstrapped_id(OURS, ["a", "c"])
+    assert (
+        derive_cluster_id(OURS, ["a", "b"])
+        == derive_cluster_id(OURS, ["b", "a"])
+        != derive_cluster_id(OURS, ["a", "c"])
+    )
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.protocol.errors import InternalError, KvError, StartupError
 from kvstore.raft.log import wal
-from kvstore.raft.log.storage_failure import ROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_room
+from kvstore.raft.log.storage_failure import HEADROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_headroom
 from kvstore.raft.log.wal import Wal
 from kvstore.server.identity import read_meta
 from kvstore.server.recovery import LOOK_MAX_S, LOOK_S, SOON_S, Recovery
@@ -104,14 +104,14 @@ class CountingFiles(FaultyFiles):
 def test_the_check_for_free_resources_needs_a_reserve_and_cleans_up() -> None:
     files = CountingFiles()
     files.make_dirs("/data/state")
-    check_room(files, "/data")
+    check_headroom(files, "/data")
     for capacity_bytes, descriptors_max, number in (
-        (ROOM_BYTES - 1, 1000, errno.ENOSPC),
+        (HEADROOM_BYTES - 1, 1000, errno.ENOSPC),
         (None, SPARE_DESCRIPTORS, errno.EMFILE),
     ):
         files.capacity_bytes, files.descriptors_max = capacity_bytes, descriptors_max
         with pytest.raises(OSError) as caught:
-            check_room(files, "/data")
+            check_headroom(files, "/data")
         assert caught.value.errno == number
         assert files.opened == 0
         assert files.list_dir("/data/state") == []
@@ -121,9 +121,9 @@ def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
     """A node that stopped for another reason had worked with the present free space, and can go on with it."""
     files = CountingFiles(capacity_bytes=1)
     files.make_dirs("/data/state")
-    check_room(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).room_bytes)
+    check_headroom(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).room_bytes)
     with pytest.raises(OSError, match="No space"):
-        check_room(files, "/data", StorageFailure(OSError(errno.ENOSPC, "")).room_bytes)
+        check_headroom(files, "/data", StorageFailure(OSError(errno.ENOSPC, "")).room_bytes)
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), MemoryError()])

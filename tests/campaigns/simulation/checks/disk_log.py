@@ -20,8 +20,8 @@ from kvstore.raft.log.record_format import (
     RECORD_HEADER_BYTES,
     RESET_PAYLOAD,
     RecordKind,
+    checksum_seed,
     decode_segment_header,
-    seed_of,
 )
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
@@ -66,7 +66,7 @@ class DurableLog:
         self.is_frozen = False
         self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
         self._found = found
-        self._seed = seed_of(node_id)
+        self._seed = checksum_seed(node_id)
         self._begin()
 
     def _begin(self) -> None:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged
+from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
 from tests.campaigns.simulation.checks.conduct import Conduct
@@ -333,7 +333,7 @@ class Checks:
 
 def _cause(failure: KvError) -> str:
     """Return the code of a failure. A hang and damage share theirs with a full disk, so they go by their class."""
-    return type(failure).__name__ if isinstance(failure, (DiskHangs, StateDamaged)) else failure.code
+    return type(failure).__name__ if isinstance(failure, (DiskUnresponsive, StateDamaged)) else failure.code
 
 
 def _term(in_memory: int | None, on_disk: int | None) -> str:

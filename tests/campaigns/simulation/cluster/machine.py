@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.protocol.model import Member
-from kvstore.raft.log.storage_failure import DiskHangs, StateDamaged
+from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.raft.snapshot.repair import REPAIRS_MAX
 from kvstore.server.assembly import build_node
@@ -495,7 +495,7 @@ class Machine:
         if left_s > 0.0 and path.startswith(stall.path):
             self.block(min(stall.sync_s, left_s))
             if self.in_thread:
-                self.expected_failures.add(DiskHangs.__name__)
+                self.expected_failures.add(DiskUnresponsive.__name__)
             self.world.nemesis.met(self, stall.kind)
 
     def note_damaged_state(self) -> None:
@@ -669,7 +669,7 @@ class Machine:
         assert self.node is not None
         if self.files.capacity_bytes is None and not self.files.sync_failures_due:
             self.expected_failures -= DISK_FAILURES
-        self.expected_failures -= {DiskHangs.__name__, StateDamaged.__name__}
+        self.expected_failures -= {DiskUnresponsive.__name__, StateDamaged.__name__}
         self.has_damaged_state = False  # the storage reads all its files when it is opened
         self.world.story.tell(self.name, how, term=self.node.raft.term, applied=self.node.machine.applied_index)
         self.world.booted(self)

@@ -146,7 +146,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         (write_ahead_log, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
-        (write_ahead_log, "DROPPED_AT_ONCE_MAX", chance.choice([8, 8192])),
+        (write_ahead_log, "DROP_BATCH_MAX", chance.choice([8, 8192])),
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
         (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
         (batcher, "ENTRY_OPERATIONS_MAX", chance.choice([4, 512, 512])),

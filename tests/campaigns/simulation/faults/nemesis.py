@@ -915,7 +915,7 @@ class Nemesis:
         log, files = self.world.checks.watches[victim.name].disk, victim.files
         paths = [f"{log.directory}/{name}" for name in sorted(files.list_dir(log.directory)) if name.endswith(".wal")]
         start = record_format.decode_segment_header(files.read(paths[-1]))[0].start_position
-        seed, kind = record_format.seed_of(log.node_id), record_format.RecordKind.MARK
+        seed, kind = record_format.checksum_seed(log.node_id), record_format.RecordKind.MARK
         mark = record_format.encode_record_header(seed, kind, start, start, record_format.CONTINUED, 0, b"")
         if len(paths) < 2 or paths[-1] not in files._durable or mark not in files.read(paths[-2]):
             return False

@@ -10,7 +10,7 @@ import pytest
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.membership.changes import PROMOTE_BEHIND_MAX, TELL_AGAIN_S, Changes
+from kvstore.raft.membership.changes import PROMOTION_LAG_MAX, RESEND_INTERVAL_S, Changes
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
 from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, Lines, configuration, data
@@ -232,7 +232,7 @@ def test_a_learner_is_promoted_when_it_has_caught_up(bench: Bench) -> None:
 def test_a_learner_that_is_far_behind_is_not_promoted(bench: Bench) -> None:
     bench.use(configuration("abc", "d"))
     bench.leader.connected = set("abcd")
-    for index in range(3, PROMOTE_BEHIND_MAX + 5):
+    for index in range(3, PROMOTION_LAG_MAX + 5):
         bench.wal.append(NOOP, index, 2)
     bench.leader.committed = bench.wal.last_index
     bench.leader.matched["d"] = 2
@@ -325,7 +325,7 @@ def test_the_target_of_a_transfer_is_told_when_it_has_the_whole_log(bench: Bench
     bench.changes.step(100.1)
     bench.changes.step(100.15)
     assert bench.leader.told == ["b"]
-    assert bench.changes.due == pytest.approx(100.1 + TELL_AGAIN_S)
+    assert bench.changes.due == pytest.approx(100.1 + RESEND_INTERVAL_S)
     bench.changes.step(100.25)  # it may not have known its leader before
     assert bench.leader.told == ["b", "b"]
     bench.changes.leadership_lost()

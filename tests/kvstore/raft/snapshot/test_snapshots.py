@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.raft.log.record_format import payload_of
+from kvstore.raft.log.record_format import decode_payload
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
 from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
@@ -132,7 +132,7 @@ def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypa
 def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log of small entries would hold the leader's loop for half a second at a time."""
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
-    monkeypatch.setattr("kvstore.raft.log.wal.LOADED_AT_ONCE_MAX", 4, raising=False)
+    monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4, raising=False)
     cluster = Cluster()
     cluster.start("a", "b")
     leader, wal = cluster.lead("a"), cluster.wal("a")
@@ -143,7 +143,7 @@ def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatc
 
     def counted(seed: int, record: bytes, position: int) -> bytes | None:
         read[-1] += 1
-        return payload_of(seed, record, position)
+        return decode_payload(seed, record, position)
 
     monkeypatch.setattr("kvstore.raft.log.wal.payload_of", counted)
     monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read.append(0)))

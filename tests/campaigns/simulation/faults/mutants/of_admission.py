@@ -32,7 +32,7 @@ def name_and_id_are_enough(patches: Patches) -> None:
 @mutant("G12d", aim="intruders")
 def learners_may_lead(patches: Patches) -> None:
     """A node takes appends and requests for votes from a learner."""
-    patches.rewrite(Roster, "may_say", ("return isinstance(message, _OF_LEARNERS) or", "return True or"))
+    patches.rewrite(Roster, "may_send", ("return isinstance(message, _LEARNER_MESSAGES) or", "return True or"))
 
 
 @mutant("G13a", aim="intruders")

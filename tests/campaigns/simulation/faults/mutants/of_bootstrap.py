@@ -16,7 +16,7 @@ mutant = catalogue.mutant
 @mutant("D30a", aim="empty disks")
 def cluster_id_without_a_random_half(patches: Patches) -> None:
     """The id of a cluster follows from its settings alone."""
-    patches.rewrite(bootstrap, "bootstrapped_id", (", *sorted(node_ids)", ""), also=(node,))
+    patches.rewrite(bootstrap, "derive_cluster_id", (", *sorted(node_ids)", ""), also=(node,))
 
 
 @mutant("D30b", aim="empty disks")
@@ -25,24 +25,24 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
 
     def decide(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._others) + 1:
-            is_late = self._reminder.runs and self._objections
+            is_late = self._reminder.runs and self._conflicts
             if (self._proposed() or is_late) and not self._bootstrapped.done():
                 self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
     patches.replace(Bootstrap, "_decide", decide)
-    patches.rewrite(Bootstrap, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
+    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= objection\n", "= objection\n        self._decide()\n"))
 
 
 @mutant("D30c", aim="empty disks")
 def wiped_initial_member_takes_the_id(patches: Patches) -> None:
     """An initial member that has lost its disk takes the id that the others name."""
-    patches.rewrite(Bootstrap, "met_other", ("self._own.node_id in founders and ", ""))
+    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("self._own.node_id in founders and ", ""))
 
 
 @mutant("D30d", aim="bootstraps")
 def late_initial_member_stays_out(patches: Patches) -> None:
     """An initial member that has missed the bootstrap never learns the id."""
-    patches.rewrite(Bootstrap, "met_other", ("founders = identity.founders", "founders = ()"))
+    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("founders = identity.founders", "founders = ()"))
 
 
 @mutant("D30e", aim="empty disks")

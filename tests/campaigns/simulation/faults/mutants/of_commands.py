@@ -78,7 +78,7 @@ def one_clock_sets_redis_time(patches: Patches) -> None:
 @mutant("X18k", aim="wrong clocks")
 def one_clock_makes_redis_time_sure(patches: Patches) -> None:
     """A leader whose clock is behind takes that clock for the real time."""
-    patches.rewrite(Clocks, "bounds", ("if high_ms - EQUAL_MS <= wall_ms <=", "if wall_ms <="))
+    patches.rewrite(Clocks, "bounds", ("if high_ms - TOLERANCE_MS <= wall_ms <=", "if wall_ms <="))
 
 
 @mutant("X18l", aim="scripts")

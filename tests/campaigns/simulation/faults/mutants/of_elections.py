@@ -20,7 +20,7 @@ mutant = catalogue.mutant
 @mutant("G5a", aim="votes that come twice")
 def votes_count_as_often_as_they_come(patches: Patches) -> None:
     """A candidate counts a vote again when its message is delivered again."""
-    patches.replace(Elections, "first_vote", lambda _self, _term, _voter: True)
+    patches.replace(Elections, "record_vote", lambda _self, _term, _voter: True)
 
 
 @mutant("G5c")
@@ -30,7 +30,7 @@ def no_pre_vote(patches: Patches) -> None:
         Guard,
         "tick",
         (
-            "elections.begin_pre_vote(engine.term + 1, self.name, now)",
+            "elections.start_pre_vote(engine.term + 1, self.name, now)",
             "elections.postpone(now)\n    return [Campaign()]",
         ),
     )

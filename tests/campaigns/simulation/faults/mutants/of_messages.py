@@ -125,7 +125,7 @@ def truncation_leaves_the_durable_index(patches: Patches) -> None:
         Wal,
         "_truncate",
         ("self.durable_index = min(self.durable_index, last)", "pass"),
-        ("self._covered_index = min(self._covered_index, last)", "pass"),
+        ("self._syncing_index = min(self._syncing_index, last)", "pass"),
     )
 
 
@@ -165,7 +165,7 @@ def unreadable_message_raises(patches: Patches) -> None:
 @mutant("G11d")
 def malformed_appends_are_taken(patches: Patches) -> None:
     """An append is accepted with any entries: none, entries of the engine's own kinds, impossible terms."""
-    patches.replace(guard_module, "_well_formed", lambda _message: True)
+    patches.replace(guard_module, "_is_well_formed", lambda _message: True)
 
 
 @mutant("G15a", aim="lost tails")

@@ -96,7 +96,7 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
 def found_segment_is_trusted(patches: Patches) -> None:
     """A log is opened without syncing its directory, although an earlier process may have died between
     a rename and its sync."""
-    patches.rewrite(Wal, "_prepare_writing", ("self._files.sync_dir(self._directory)", "pass"))
+    patches.rewrite(Wal, "_prepare_for_writing", ("self._files.sync_dir(self._directory)", "pass"))
 
 
 @mutant("D5a", aim="torn writes")
@@ -120,7 +120,7 @@ def damage_is_cut_off(patches: Patches) -> None:
         record_format,
         "read_records",
         ("if position < synced_until:", "if position < synced_until and end_position is not None:"),
-        ("if (proof := _find_proof(seed, data, offset, position)) is not None:", "proof = 0\n    if False:"),
+        ("if (proof := _find_sync_proof(seed, data, offset, position)) is not None:", "proof = 0\n    if False:"),
         also=(wal_module,),
     )
 
@@ -203,7 +203,7 @@ def sync_covers_later_entries(patches: Patches) -> None:
         Wal,
         "finish_sync",
         ("self.synced_position = batch.end_position", "self.synced_position = self.position"),
-        ("self.durable_index = self._covered_index", "self.durable_index = self.last_index"),
+        ("self.durable_index = self._syncing_index", "self.durable_index = self.last_index"),
     )
 
 
@@ -231,7 +231,7 @@ def reopened_log_is_trusted(patches: Patches) -> None:
     """A log is opened without writing its last batch again, although the earlier process may not have synced it."""
     patches.rewrite(
         Wal,
-        "_mend",
+        "_repair_tail",
         ("if batch_bytes := tail.position - tail.batch_start:", "if batch_bytes := 0:"),
         ("    file.sync()", "    pass"),
     )
