@@ -1,21 +1,19 @@
-"""One member of the cluster. The rest of kvstore uses consensus only through `RaftNode`.
+"""`RaftNode`, the interface through which the rest of kvstore uses consensus.
 
-A node lives on one event loop. Every event wakes it: a message, a request, a timer, a sync that ended. Then one loop
-iteration, `_iterate`, does everything that is due, in this order:
+A node runs on one event loop. Any message, request, timer or completed sync schedules a call to `_iterate`, which
+performs these steps:
 
-    pass the received messages through the guard
-    elections; append proposals; tick the engine
-    send messages that need no sync     a leader's appends: so all disks work at the same time
-    sync the log
-    send messages that waited for it    acknowledgements, votes
-    apply committed entries; respond    after sending, so that applying delays no acknowledgement. A busy follower
-                                        collects a few entries first (`APPLY_TOGETHER_S`)
+1. Pass received messages through the guard.
+2. Run elections, append proposals and tick the engine.
+3. Send messages that need no sync, such as the leader's appends, so that all disks write in parallel.
+4. Sync the log.
+5. Send the acknowledgements and votes that were waiting for the sync.
+6. Apply committed entries and respond. This comes last so that it does not delay acknowledgements.
 
-A node promises nothing that is not on its disk. If its disk fails, the node goes silent: it sends and accepts nothing,
-and serves only local reads, until the server reopens the log and the state. Damaged files alone do not stop it
-(`integrity.py`).
+A node promises nothing that is not on its disk. If the disk fails, the node disconnects from its peers and serves only
+local reads until the server reopens the log and the state. Damaged files alone do not stop it (see `integrity.py`).
 
-The batcher limits proposals to four at a time. The listeners limit reads.
+Callers bound the queues: the batcher allows four proposals in flight, and the listeners limit reads.
 """
 
 from __future__ import annotations
@@ -77,14 +75,14 @@ from kvstore.system.shortage import lacked_by
 from kvstore.system.timing.meters import Meter
 from kvstore.work import Slices
 
-# After this long, applying pauses for heartbeats and acknowledgements. A node that catches up has much to apply.
+# Applying yields to the loop after this long, so that a backlog does not delay heartbeats and acknowledgements.
 APPLY_SLICE_S = 0.01
-# While entries keep coming, a follower applies them only this often, unless a read waits. Several entries in a row cost
-# far less than each alone, and fewer acknowledgements wait behind them. Its local reads may be this much older.
+# A busy follower applies entries in batches at this interval, unless a read is waiting. Batches are much cheaper and
+# delay fewer acknowledgements, but add this much staleness to local reads.
 APPLY_TOGETHER_S = 0.005
-# A node that has more committed entries to apply is catching up. Their clients did this work long ago.
+# With this many unapplied entries, a node is catching up, and does not report their cost through `on_entry`.
 _FRESH_ENTRIES = 16
-# A `ClockReply` for this round says that the peer can respond from now on.
+# A `ClockReply` with this round id announces that the sender has connected and can now reply.
 _CONNECTED = messages.NUMBER_MAX - 1
 
 Done = Callable[[KvError | None], None]
@@ -93,9 +91,11 @@ Done = Callable[[KvError | None], None]
 class RaftNode:
     """One member of the cluster.
 
-    - `machine`: the state machine. A snapshot install replaces everything in it, so do not keep parts of it.
-    - `on_leadership(leads)`, `on_applied()`, `on_fatal(error)`: callbacks that may be replaced. `on_applied` is called
-      after each iteration that applied something, and after a snapshot was installed.
+    Do not keep references into `machine`, because installing a snapshot replaces its contents. `open_read_only` is
+    required if `open_machine` can modify existing files.
+
+    Assign to the `on_*` attributes to receive events. `on_applied` is called after each iteration that applied entries,
+    and after a snapshot is installed.
     """
 
     def __init__(
@@ -107,7 +107,6 @@ class RaftNode:
         log: Log,
         open_read_only: Callable[[str], StateMachine] | None = None,
     ) -> None:
-        """`open_read_only` is required if `open_machine` can change existing files."""
         self.config = config
         self._env = env
         self._data_dir = data_dir
@@ -116,7 +115,7 @@ class RaftNode:
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
         self.on_entry: Callable[[float, float], None] = lambda _seconds, _now: None
-        """Is told how long the last entry took to apply and to respond to, unless the node is catching up."""
+        """Called with the time spent applying and responding to each entry, unless the node is catching up."""
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self._wal: Wal
@@ -135,29 +134,29 @@ class RaftNode:
         self._integrity: Integrity
         self._repair_requests: SnapshotRequests
         self._request_repair_at = -math.inf
-        self._repair_from = 0  # the oldest snapshot that may replace the damaged state; 0 if none is wanted
+        self._repair_from = 0  # minimum index of a replacement snapshot, or 0 if none is needed
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
         self._stalls = Stalls()
-        self._check_at = -math.inf  # when to look for stalls and damage next
+        self._check_at = -math.inf  # when to next check for stalls and damage
         self._patience = 1  # see `stalls.py`
         self._digests = Digests()
-        self._applying = Slices()  # a long entry takes several iterations
-        self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
+        self._applying = Slices()  # an expensive entry spans several iterations
+        self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
-        self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
+        self._raised_at = 0  # the synced position when capped acks were last replayed
         self.apply_times, self.sync_times = Meter(), Meter()
         self._installed_count = 0
         self._members = Configuration()
         self._members_stale = False
         self._sole_voter = False
         self._roster: Roster
-        self._refused_last: Identity | None = None  # a node that wants to join is refused until it is added
-        self._key: proofs.NodeKey | None = None  # None if this node listens for no peers
-        self._identify_due = False  # members reported identities that the configuration may not hold yet
-        self._leads = False  # the role of the engine after its last call
+        self._refused_last: Identity | None = None  # a joining node is rejected until it has been added
+        self._key: proofs.NodeKey | None = None  # None if this node accepts no peers
+        self._identify_due = False  # reported identities may be missing from the configuration
+        self._leads = False  # the engine's role after the last call into it
         self._was_term = 0
         self._timer = ResettableTimer(env, self._wake)
         self._scheduled = False
@@ -167,12 +166,12 @@ class RaftNode:
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recover state and log, then listen. If it raises `StartupError` or OSError, nothing stays open."""
+        """Recover the state and the log, and listen for peers. Raises `StartupError` or OSError after cleaning up."""
         self._check_directory()
         with ExitStack() as on_error:
             self._open(on_error)
             if self.config.listen_address:
-                self._apply_roster()  # before anybody can connect
+                self._apply_roster()  # before any peer can connect
                 await self._transport.start()
             on_error.pop_all()
         self._running = True
@@ -199,7 +198,7 @@ class RaftNode:
         if config.listen_address:
             self._key = proofs.NodeKey.open(files, env.rng, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
-        was_marked = files.exists(f"{self._data_dir}/state/DAMAGED")  # by 3.0.0
+        was_marked = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
@@ -224,7 +223,7 @@ class RaftNode:
         self._build_engine()
 
     def _build_engine(self) -> None:
-        """Create all parts that depend on log and state: at the start, and after a snapshot was installed."""
+        """Create the components that depend on the log and the state, at startup or after a snapshot install."""
         config, env = self.config, self._env
         self._engine = engine = Engine(
             config.name,
@@ -251,7 +250,7 @@ class RaftNode:
         self._flush.is_wanted |= self.machine.members != self._saved_members.applied.members
 
     async def stop(self) -> None:
-        """Stop taking part, fail all pending requests, and release all resources."""
+        """Leave consensus, fail all pending requests, and release all resources."""
         self._running = False
         self._timer.cancel()
         self._applying.cancel()
@@ -262,14 +261,14 @@ class RaftNode:
         await self._sync.finish()
         await self._flush.finish()
         if self._failure is not None:
-            self._wal.release()  # do not write its buffer: a failed iteration may have left half a record there
+            self._wal.release()  # discard the buffer, where a failed iteration may have left a partial record
         for part in (self._wal, self.machine):
             try:
                 part.close()
             except OSError as error:
                 self._log.error("the disk failed while stopping; unacknowledged writes may be lost", error=str(error))
 
-    # --- the interface to the rest of kvstore -------------------------------------------------------------------------
+    # --- public interface ---------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
@@ -277,7 +276,7 @@ class RaftNode:
 
     @property
     def leader(self) -> str:
-        """The leader's name as far as this node knows; empty if it knows none."""
+        """The leader's name, or "" if unknown."""
         if not self._running or self._failure is not None:
             return ""
         heard = self._engine.is_leader or self._elections.has_leader_contact(self._env.clock.monotonic())
@@ -285,7 +284,7 @@ class RaftNode:
 
     @property
     def accepting(self) -> bool:
-        """Whether this node leads and takes proposals now."""
+        """Whether this node is the leader and is accepting proposals."""
         return self.is_leader and not self._changes.is_transferring
 
     @property
@@ -294,7 +293,7 @@ class RaftNode:
 
     @property
     def transport(self) -> Transport:
-        """The connections with the other nodes. The server opens streams of its own on them."""
+        """The peer transport, on which the server also opens its own streams."""
         return self._transport
 
     @property
@@ -303,7 +302,7 @@ class RaftNode:
 
     @property
     def failure(self) -> KvError | None:
-        """The reason why this node stopped taking part; None while it takes part."""
+        """The error that made this node leave consensus, or None."""
         return self._failure
 
     @property
@@ -316,28 +315,28 @@ class RaftNode:
 
     @property
     def committed(self) -> int:
-        """The last index that may be applied. Leaves out what a sole voter's engine commits before it is on disk."""
+        """The last index that may be applied. For a sole voter, this excludes entries that are not yet durable."""
         commit = self._engine.commit_index
         return min(commit, self._wal.durable_index) if self._sole_voter else commit
 
     def match_index(self, peer: str) -> int:
-        """Return the last index that a peer is known to hold. Only the leader knows it."""
+        """Return the last index that a peer has acknowledged. Only meaningful on the leader."""
         return self._guard.acknowledged(peer)
 
     def alive(self) -> set[str]:
-        """Return the names of this leader and of all members that are connected and responded lately, in its term."""
+        """Return the names of this leader and of the connected members that have recently responded to it."""
         heard = self._guard.heard_since(self._env.clock.monotonic() - self.config.election_max_ms / 1000)
         return {self.config.name, *filter(self._transport.connected, heard)}
 
     def version_of(self, name: str, node_id: str) -> int:
-        """Return the version that a node last reported to understand; 0 if it was not heard yet."""
+        """Return the version that a node last advertised, or 0 if unknown."""
         refused = self._refused_last
         if refused is not None and (refused.name, refused.node_id) == (name, node_id):
             return self._roster.version_of(name, node_id) or refused.version
         return self._roster.version_of(name, node_id)
 
     def snapshot_statistics(self) -> dict[str, int]:
-        """Return numbers for operators, by name."""
+        """Return the snapshot metrics, by name."""
         return self._snapshots.statistics() | {"snapshots_installed_total": self._installed_count}
 
     def status(self) -> RaftStatus:
@@ -365,7 +364,7 @@ class RaftNode:
 
     def _alarms(self) -> tuple[str, ...]:
         now, sync = self._env.clock.monotonic(), self._sync
-        was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # or it would last while idle
+        was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
         was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
@@ -388,23 +387,23 @@ class RaftNode:
         return "candidate" if self._engine.is_candidate else "follower"
 
     def propose(self, payload: bytes, done: Proposed) -> None:
-        """Have `payload` committed and applied. Only a leader can do this.
+        """Propose `payload` for replication. Only the leader accepts proposals.
 
-        Then `done(result, None)` is called, with the result of `apply`. Errors: `done(None, Unavailable)` if the
-        payload was surely not proposed; `done(None, OutcomeUnknown)` if it may have been committed, or may still be.
+        `done(result, None)` is called once the entry is applied. On failure, `done(None, error)` receives `Unavailable`
+        if the entry was definitely not appended, or `OutcomeUnknown` if it may have been or may yet be committed.
         """
         self.propose_entry(bytes([EntryKind.DATA]) + payload, done)
 
     def propose_entry(self, entry: bytes, done: Proposed) -> None:
-        """Do the same as `propose` for an entry that already begins with its kind."""
+        """Propose an entry that already starts with its kind byte. See `propose`."""
         if not self.accepting:
-            done(None, self._refusal() or Unavailable("this node does not lead now", code="not_leader"))
+            done(None, self._refusal() or Unavailable("this node is not the leader", code="not_leader"))
             return
         self._proposals.add(entry, done)
         self._wake()
 
     def read_index(self, done: Done) -> None:
-        """Call `done(None)` as soon as `machine` holds every write that was acknowledged before this call."""
+        """Call `done(None)` once `machine` reflects every write that was acknowledged before this call."""
         refusal = self._refusal()
         if refusal is not None:
             done(refusal)
@@ -413,7 +412,7 @@ class RaftNode:
             self._wake()
 
     def ask_clocks(self) -> None:
-        """Ask the other voters for their wall clocks. Call this regularly, to keep `real_time` exact."""
+        """Poll the other voters' wall clocks. Call this regularly to keep `real_time` accurate."""
         if self._refusal() is not None or self._sole_voter:
             return
         clock = self._env.clock
@@ -427,12 +426,12 @@ class RaftNode:
             self._transport.send(peer, messages.encode(message))
 
     def real_time(self) -> Bounds | None:
-        """Return the bounds of the real time that the clocks of a majority confirm, or None if they are not known."""
+        """Return bounds on the real time as confirmed by a majority, or None if unknown."""
         clock = self._env.clock
         return self._clocks.bounds(clock.monotonic(), clock.wall_ms())
 
     def compare_digest(self, index: int, digest: bytes) -> None:
-        """Send the peers the digest of the state after the entry `index`. If one of theirs differs, raise an alarm."""
+        """Send the digest of the state at `index` to all peers, and raise an alarm if any of theirs differs."""
         self._add_digest(None, StateDigest(0, index, digest))
         for member in self.members:
             self._send_digest(member.name)
@@ -460,9 +459,9 @@ class RaftNode:
         self._changes.remove(name, done, force)
 
     def transfer(self, name: str, done: Done) -> None:
-        """Hand leadership to `name`. If `name` is empty, hand it to the voter that holds the longest log.
+        """Transfer leadership to `name` or, if it is empty, to the live voter with the longest log.
 
-        If this takes longer than two election timeouts, this node stays the leader and `done` gets an error.
+        After two election timeouts, the transfer is aborted and `done` receives an error.
         """
         self._changes.transfer(name, self._env.clock.monotonic() + 2 * self.config.election_max_ms / 1000, done)
         self._wake()
@@ -482,7 +481,7 @@ class RaftNode:
     def judge(self, identity: Identity) -> tuple[str, str] | None:
         refusal = self._roster.judge(identity)
         if refusal is None and self._members.get(identity.name) is None and not self._roster.remembers(identity.name):
-            return "member_unknown", "too many nodes that are not members have connected"
+            return "member_unknown", "too many non-members have connected"
         return refusal
 
     def _introduce(self, peer: str) -> Identity:
@@ -494,8 +493,8 @@ class RaftNode:
 
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
-        # Each direction has its own connection. When both are open, both nodes have begun a round. So a node knows
-        # the clocks of its voters before they can elect it.
+        # Each direction has its own connection. Starting a round on both nodes as each one opens ensures that a node
+        # knows its voters' clocks before they can elect it.
         self._send_clock(name, ClockReply(self._engine.term, _CONNECTED, 0))
         self.ask_clocks()
         self._send_digest(name)
@@ -518,7 +517,7 @@ class RaftNode:
         self._inbox.append((name, body))
         self._wake()
 
-    # --- the iteration ------------------------------------------------------------------------------------------------
+    # --- main loop ----------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
         if not self._scheduled and self._running:
@@ -555,8 +554,8 @@ class RaftNode:
         except NewerConfiguration as error:
             self._fail(StartupError(f"{error}: install a newer kvstore on this node", code="data_format_newer"))
         except Exception as error:
-            # A `SafetyViolation` or a bug. The iteration may have left things half done, so the node must not go on.
-            self._fail(InternalError(f"consensus found an impossible state, so this node stops: {error!r}"))
+            # A `SafetyViolation` or a bug. The node's state may be inconsistent, so it must stop.
+            self._fail(InternalError(f"this node is stopping because consensus reached an impossible state: {error!r}"))
         else:
             if self._identify_due and self._engine.is_leader:
                 self._identify_due = not self._changes.identify(self._roster.seen)
@@ -566,7 +565,7 @@ class RaftNode:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
-        """React to stalls, twice for each heartbeat. Return False if this node has failed."""
+        """Check for stalls, at least twice per heartbeat. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
         self._elections.sync_s = sync.recent_min_s
@@ -582,7 +581,7 @@ class RaftNode:
             held = {peer: self.match_index(peer) for peer in others}
             log_delay, faster = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, held, sync.median_s)
             if (faster or max(log_delay, flush_delay) > self._patience) and others and self.accepting:
-                self._log.error("the disk is stalled, so this node gives up leadership", alarm=DISK_STALLED)
+                self._log.error("transferring leadership because the disk is stalled", alarm=DISK_STALLED)
                 self.transfer(faster, self._stepped_aside)
         return self._failure is None
 
@@ -591,7 +590,7 @@ class RaftNode:
             self._patience *= 2
 
     def _flush_delay(self, now: float) -> float:
-        """Return how long the running flush has taken, as a multiple of what is acceptable."""
+        """Return the running flush's duration as a multiple of the acceptable duration."""
         return (now - self._flush.began_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
     def _check_damage(self, now: float) -> None:
@@ -602,7 +601,7 @@ class RaftNode:
             self._request_repair(now)
 
     def _request_repair(self, now: float) -> None:
-        """Ask for a replacement of the damaged state, and leave the leadership to an intact voter if there is one."""
+        """Request a snapshot to replace the damaged state, and transfer leadership to an intact voter if possible."""
         self._request_repair_at = now + TURN_MIN_S
         may_repair = self._state_directory.completed_repairs() < REPAIRS_MAX
         if not may_repair:
@@ -622,7 +621,7 @@ class RaftNode:
         return min(needed, self._repair_from) if is_retained else needed
 
     def _excuse_silence(self, blocked_at: float) -> None:
-        """Give the peers a new timeout, because this node could not listen while a sync blocked its loop."""
+        """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
         self._elections.postpone(self._env.clock.monotonic())
         for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
             self._engine.mark_alive(peer)
@@ -645,17 +644,16 @@ class RaftNode:
                     self.ask_clocks()
             elif peer not in self._roster.voters and not self._roster.may_send(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
-                # If the peer has got its vote since it connected, its next handshake proves that.
-                why = f"{peer} has sent {type(message).__name__}, but is not known as a voter"
+                # If the peer has been promoted since it connected, its next handshake will prove it.
+                why = f"{peer} sent {type(message).__name__}, but is not a known voter"
                 self._transport.disconnect(peer, Refused(why, code="not_voter"))
             elif message.term > self._wal.term + 1 and message.term > messages.term_max(self._env.clock.wall_ms()):
                 self._guard.dropped["term_too_high"] += 1
-                self._limited_log.warning("a term is too high", "term_too_high", sender=peer, term=message.term)
+                self._limited_log.warning("peer's term is too high", "term_too_high", sender=peer, term=message.term)
             else:
                 self._act(self._guard.receive(peer, message, now), now)
 
     def _act(self, todo: list[actions.Action], now: float) -> None:
-        """Carry out the guard's actions, in order."""
         for action in todo:
             if isinstance(action, actions.DeliverAck):
                 self._engine.deliver_ack(action.peer, action.next_index, action.success, action.is_news)
@@ -702,11 +700,7 @@ class RaftNode:
             self._proposals.appended(self._wal.entries[before + 1 - self._wal.first_index :])
 
     def _tick(self, now: float) -> None:
-        """Tick the engine, unless this is the only voter and its log is not durable up to the end.
-
-        The engine of a sole voter waits for no acknowledgement, so it would commit entries that are not on
-        disk (fault 16 of pysyncobj in docs/develop/raft.md).
-        """
+        """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
         if not self._waits_for_disk():
             self._engine.tick()
             self._after_engine(now)
@@ -718,7 +712,7 @@ class RaftNode:
         return self._sole_voter and self._wal.last_index > self._wal.durable_index
 
     def _after_engine(self, now: float) -> None:
-        """After a call of the engine: if it changed its term or role, end everything that depended on the old one."""
+        """Handle any change of membership, term or role caused by a call into the engine."""
         engine = self._engine
         if self._members_stale:
             self._apply_members()
@@ -732,7 +726,7 @@ class RaftNode:
             self._on_role_change(now)
 
     def _on_role_change(self, now: float) -> None:
-        self._log.info("leads" if self._leads else "follows", term=self._engine.term)
+        self._log.info("became leader" if self._leads else "became follower", term=self._engine.term)
         self._guard.lag = Lag()
         self._stalls.role_changed()
         if not self._leads:
@@ -747,7 +741,7 @@ class RaftNode:
 
     def _after_sync(self, now: float) -> None:
         if self._sole_voter:
-            # Everything durable is committed. Let the engine find that out. No proposal is queued for this tick.
+            # Tick without proposals, so that the engine commits exactly what is durable.
             if self._engine.is_leader and self._engine.commit_index < self._wal.durable_index:
                 self._tick(now)
             return
@@ -758,7 +752,7 @@ class RaftNode:
             self._tick(now)
 
     def _step_parts(self, now: float) -> None:
-        """Let reads, a leadership transfer and snapshots do what is due."""
+        """Advance pending reads, leadership transfers and snapshots."""
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
@@ -775,23 +769,23 @@ class RaftNode:
         self._transport.flush()
 
     def _send_after(self, peer: str, message: Message) -> None:
-        """Send the message once everything that it promises is on disk."""
+        """Send the message once the state that it depends on is durable."""
         wal = self._wal
         if isinstance(message, (ReadAck, PreVoteReply, TermNotice)):
-            self._outbox.add(peer, message, wal.term_position)  # these promise nothing about the log
+            self._outbox.add(peer, message, wal.term_position)  # these depend only on the term
             return
         if self._sync.running and isinstance(message, AppendReply) and message.success:
-            # The disk is slow. So acknowledge now the part that is durable. This is also a sign of life.
+            # The disk is slow, so acknowledge the durable prefix now, which also shows that this node is alive.
             durable = AppendReply(message.term, min(message.next_index - 1, wal.durable_index) + 1, True)
             self._outbox.add(peer, durable, wal.term_position)
         self._outbox.add(peer, message, wal.position)
 
     def _send_now(self, peer: str, message: Message) -> None:
-        """Send a message that promises nothing about the log."""
+        """Send a message that does not depend on a sync."""
         self._outbox.add(peer, message, 0)
 
     def _emit(self, peer: str, m: dict[str, Any]) -> None:
-        """Turn a message of the engine into ours. The guard makes the acknowledgements, `snapshot/` the snapshots."""
+        """Convert and queue a message from the engine. Its acknowledgements and snapshots are replaced by our own."""
         kind = m["type"]
         needs = self._wal.position
         message: Message
@@ -827,7 +821,7 @@ class RaftNode:
             return
         self._collects_until = -math.inf
         began = now = self._env.clock.monotonic()
-        if slices.is_paused:  # later entries also wait while this one pauses
+        if slices.is_paused:  # count the suspension too, because it delays later entries
             self._entry_s += min(now - self._paused_at, STEP_S_MAX)
         while applied < limit:
             payload, index, term = wal.entries[applied + 1 - wal.first_index]
@@ -841,10 +835,10 @@ class RaftNode:
             except (OSError, MemoryError):
                 raise
             except StartupError as error:
-                self._fail(error)  # this program lacks the rules of the entry
+                self._fail(error)  # the entry requires a newer version of kvstore
                 return
             except Exception as error:
-                # A bug. Without this entry, this replica would differ from the others, so it must not go on.
+                # A bug. Skipping the entry would make this replica diverge, so the node must stop.
                 self._fail(InternalError(f"entry {index} of term {term} could not be applied: {error!r}"))
                 return
             if not slices.is_paused:
@@ -877,7 +871,7 @@ class RaftNode:
         self._members_stale = True
 
     def _apply_members(self) -> None:
-        """Find the configuration in force, and give it to all parts that need it."""
+        """Look up the current configuration, and propagate it to all components."""
         self._members_stale, self._identify_due = False, True
         self._members = self._reads.members = self._changes.members = members = self._apply_roster()
         self._guard.set_members(members)
@@ -887,12 +881,12 @@ class RaftNode:
         self._replicas.set_members(members.voters | members.learners)
         self._digests.set_members(members.voters | members.learners)
         for member in members.members:
-            self._replicas.connect(member.name)  # its connection may be older than its membership
+            self._replicas.connect(member.name)  # it may have connected before it became a member
         self._guard.set_applied_members(self.machine.members, self.node_id)
         self._set_peers()
 
     def _apply_roster(self) -> Configuration:
-        """Give the roster the configuration in force and the committed one. Return the one in force."""
+        """Update the roster's configurations, and return the current one."""
         machine = self.machine
         applied_at = machine.applied_term, machine.applied_index
         known = self._wal.member_entries, machine.members, applied_at, self.config.members
@@ -902,19 +896,18 @@ class RaftNode:
         return members
 
     def _certify(self, changed: Configuration) -> Configuration:
-        if self._key is None:  # the store is embedded now
+        if self._key is None:  # embedded store
             return self._members if changed.members == self._members.members else changed
         return proofs.certify(self._members, changed, self._roster.keys_of(changed), self._roster.own, self._key)
 
     def _applied_members(self) -> bool:
-        """Note the members that were just applied. Return False if this removed the node, and no newer entry
-        adds it again."""
+        """Handle an applied MEMBERS entry. Return False if it removed this node and no later entry adds it back."""
         was_member = self._guard.was_member
         self._guard.set_applied_members(self.machine.members, self.node_id)
-        if self._guard.applied_members == self._members:  # after an older one, the roster has nothing to learn
+        if self._guard.applied_members == self._members:  # a superseded configuration does not affect the roster
             self._apply_roster()
-            self._env.scheduler.call_soon(self._set_peers)  # after the responses of this iteration were sent
-            # Only the state says that this entry is committed. Without a flush, a restart would forget that.
+            self._env.scheduler.call_soon(self._set_peers)  # after this iteration's responses are sent
+            # Only the state records that this entry is committed, so flush it to survive a restart.
             self._flush.is_wanted = bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.holds(self.config.name, self.node_id):
             return True
@@ -931,38 +924,38 @@ class RaftNode:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        """Return None if this node can take the snapshot that a peer offers, otherwise the reason."""
+        """Return None to accept the offered snapshot, or an error to reject it."""
         if self._repair_from and self._refusal() is None:
             min_index = max(self._repair_from, self._wal.first_index)
             refusal = self._why_not_believed(peer, checkpoint)
             return refusal or self._repair_requests.check_offer(peer, checkpoint, min_index)
         if not self._running or self._failure is not None or self._engine.is_leader:
-            return Unavailable("this node cannot take a snapshot now", code="unavailable")
+            return Unavailable("this node cannot accept a snapshot now", code="unavailable")
         return self._why_not_believed(peer, checkpoint)
 
     def _why_not_believed(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         if not self._roster.may_lead(peer, self.leader):
-            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
+            return Refused(f"{peer} is not a known voter, so it cannot send a snapshot", code="not_voter")
         return messages.check_reachable(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
     def snapshot_held(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this node holds everything in the snapshot already. Then the peer need not send it."""
+        """Return whether this node already has everything in the snapshot, so that the transfer can be skipped."""
         return not (self._refusal() or self._engine.is_leader or self._repair_from) and self._holds(checkpoint)
 
     def snapshot_received(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
-        """Install the verified checkpoint in `path`, unless the log has caught up with it meanwhile.
+        """Install the verified checkpoint in `path`, unless the log has caught up in the meantime.
 
-        First switch the state, then reset the log. A crash in between leaves a state that is ahead of its log, and
-        `reconcile` repairs that.
+        The state is switched before the log is reset. A crash in between leaves the state ahead of the log, which
+        `reconcile` repairs.
         """
         if self._repair_from:
             self._replace_state(peer, checkpoint, path, finish)
             return
         busy = self._sync.running or self._flush.running or self._snapshots.taking
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
-            finish(Unavailable("this node cannot take a snapshot now", code="unavailable"))
+            finish(Unavailable("this node cannot accept a snapshot now", code="unavailable"))
             return
-        if refusal := self._why_not_believed(peer, checkpoint):  # the peer may have been removed meanwhile
+        if refusal := self._why_not_believed(peer, checkpoint):  # the peer may since have been removed
             finish(refusal)
             return
         if not self._holds(checkpoint):
@@ -990,7 +983,7 @@ class RaftNode:
             self._apply_members()
             for member in self.members:
                 self._replicas.connect(member.name)
-            self.on_applied()  # the snapshot may have ended rights, and no entry need follow it
+            self.on_applied()  # the snapshot may have revoked permissions, and there may be no further entry
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()
@@ -1005,12 +998,11 @@ class RaftNode:
         self._fail(StateDamaged(self.machine.damage, replacement=path))
 
     def _holds(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the log reaches the checkpoint already. Then an install would lose entries (fault 15 of
-        pysyncobj in docs/develop/raft.md)."""
+        """Return whether the log already covers the checkpoint, so that installing it could lose entries (fault 15)."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
     def _set_timer(self) -> None:
-        """Set the timer for the next thing that is due."""
+        """Set the timer for the earliest deadline."""
         leads = self._leads
         due = self._engine.next_heartbeat if leads else self._elections.deadline
         if self._waits_for_disk():
@@ -1020,7 +1012,7 @@ class RaftNode:
                 due = moment
         self._timer.set(due)
 
-    # --- endings ------------------------------------------------------------------------------------------------------
+    # --- failures -----------------------------------------------------------------------------------------------------
 
     def _refusal(self) -> KvError | None:
         if self._failure is not None:
@@ -1037,11 +1029,10 @@ class RaftNode:
         self._fail(StateDamaged(str(error)) if is_damage else StorageFailure(error))
 
     def _fail(self, failure: KvError) -> None:
-        """Go silent, so that the others elect another leader. Committed data can still be read here, with
-        local reads."""
+        """Leave consensus, so that the others can elect a new leader. Local reads remain available."""
         if self._failure is not None:
             return
-        self._log.error("node stops taking part", code=failure.code, reason=failure.message)
+        self._log.error("node is leaving consensus", code=failure.code, reason=failure.message)
         led, self._failure = self._engine.is_leader, failure
         self._proposals.end(failure.message)
         self._reads.fail_all()
@@ -1054,7 +1045,7 @@ class RaftNode:
 
 
 def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
-    """Open the log in `directory`, or create it there. If it raises `StartupError` or OSError, nothing stays open."""
+    """Open or create the log in `directory`. Raises `StartupError` or OSError after cleaning up."""
     node_id = f"{env.rng.getrandbits(64):016x}"
     in_thread, applied = background_remover(env, log), machine.applied_index
     wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
@@ -1067,11 +1058,11 @@ def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) 
 
 
 def reconcile(wal: Wal, machine: StateMachine, log: Log) -> None:
-    """If the log does not hold the state's last entry, restart it there."""
+    """Reset the log to the state's last applied entry if it does not contain that entry."""
     applied = machine.applied_index
     wal.check_no_gap(applied)
     if applied and wal.term_at(applied) != machine.applied_term:
-        # Either a snapshot was just installed, or the log lost an unsynced end that the state had flushed already.
-        log.info("log restarts at the state", applied=applied, log_end=wal.last_index)
+        # Either a snapshot was just installed, or the log lost an unsynced tail that the state had already flushed.
+        log.info("resetting the log to the applied index", applied=applied, log_end=wal.last_index)
         wal.reset(applied, machine.applied_term)
         wal.sync()

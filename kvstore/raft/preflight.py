@@ -1,7 +1,7 @@
 """Checks a data directory before anything in it is opened for writing.
 
-Opening for writing is destructive. For example, RocksDB takes a damaged manifest for a torn write, and deletes the
-tables that it no longer lists. Only the log can tell that the remaining state is too old.
+Opening for writing can destroy data. For example, RocksDB mistakes a damaged manifest for a torn write, and deletes the
+tables that it no longer lists. Only the log reveals that the remaining state is too old.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The entries that this node has proposed as the leader and that have no response yet.
+"""Tracks the leader's pending proposals, of which the batcher allows at most four.
 
-When the engine's tick has appended a proposal, it is found in the log by object identity, and gets an index and a term.
-When that index is applied, the proposal gets its response, exactly once. The batcher limits them to
-four at a time.
+After the engine appends a proposal, it is located in the log by object identity to learn its index and term. Its
+callback is called exactly once: when that index is applied, or when the proposal fails.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from typing import Any
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 
 Proposed = Callable[[Any, KvError | None], None]
-"""`done(result, None)`: applied, with this result. `done(None, Unavailable)`: surely not in the log. `done(None,
-OutcomeUnknown)`: it may be in the log, and may still take effect."""
+"""Called with `(result, None)` once the entry is applied, `(None, Unavailable)` if it was definitely not appended, or
+`(None, OutcomeUnknown)` if it may still take effect."""
 
 
 class Proposals:
-    """`queued` has the entries that the next tick should append."""
+    """Pending proposals. `queued` contains those that the next tick should append."""
 
     __slots__ = ("_by_index", "queued")
 
@@ -30,8 +29,7 @@ class Proposals:
         self.queued.append((entry, done))
 
     def appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
-        """Match the proposals with `entries`, which the last tick appended. Refuse the others: they will never
-        be appended."""
+        """Match queued proposals with the `entries` that the last tick appended, and reject the rest."""
         queue, self.queued = self.queued, []
         taken = 0
         for payload, index, term in entries:
@@ -47,10 +45,10 @@ class Proposals:
         if waiting[0] == term:
             waiting[1](result, None)
         else:
-            waiting[1](None, OutcomeUnknown("another leader's entry took the place of this one"))
+            waiting[1](None, OutcomeUnknown("the entry was overwritten by another leader"))
 
     def end(self, why: str) -> None:
-        """Fail all proposals, because this node does not lead any more. Those in its log may still be committed."""
+        """Fail all proposals after a loss of leadership. Those already appended may still be committed."""
         queue, self.queued = self.queued, []
         by_index, self._by_index = self._by_index, {}
         for _, done in by_index.values():
@@ -60,4 +58,4 @@ class Proposals:
 
 def _refuse(proposals: Sequence[tuple[bytes, Proposed]]) -> None:
     for _, done in proposals:
-        done(None, Unavailable("this node does not lead any more", code="not_leader"))
+        done(None, Unavailable("this node is no longer the leader", code="not_leader"))

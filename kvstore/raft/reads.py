@@ -1,13 +1,12 @@
-"""ReadIndex: linearizable reads without a log entry (Ongaro's thesis, 6.4). Pure: the caller passes the time in.
+"""ReadIndex: linearizable reads without a log entry (Ongaro's thesis, 6.4). The caller supplies the time.
 
-In a *round*, the leader asks its voters whether it still leads. Once a quorum has confirmed, the reads that waited
-before the round began may be served, by any node that has applied the commit index of that moment.
+In each *round*, the leader records its commit index and asks the voters to confirm its leadership. Once a quorum has
+done so, reads that arrived before the round can be served by any node that has applied that index.
 
-- A read that comes during a round waits for the next one. A newer leader may have acknowledged a write in between.
-- No round begins before an entry of the leader's own term is committed. Until then the leader may not know everything
-  that earlier leaders committed.
+- A read that arrives during a round waits for the next one, because a newer leader may since have acknowledged a write.
+- No round starts until the leader has committed an entry in its own term, because its commit index may be stale.
 
-A follower asks its leader for this index, and serves the read itself once it has applied that far.
+A follower requests the index from the leader, and serves the read itself once it has applied that far.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, ReadRequest
 from kvstore.system.env import RandomSource
 
-# Rounds at the same time. Reads that come meanwhile share the next round, so more rounds would only add messages.
+# Maximum concurrent rounds. Further reads share the next round, so a higher limit would only add messages.
 ROUNDS_MAX = 4
 
 Done = Callable[[KvError | None], None]
 Ready = Callable[[int], None]
-"""Called with the index that must be applied before the read. 0 means: this node does not lead any more, ask again."""
+"""Called with the index to apply before reading, or with 0 if this node is no longer the leader."""
 
 
 class _Round(NamedTuple):
@@ -44,11 +43,9 @@ class _Asked(NamedTuple):
 
 
 class ReadIndex:
-    """All reads that wait at one node. The listeners limit how many requests they hold, and so how many reads wait
-    here.
+    """A node's pending linearizable reads, whose number is bounded by the listeners.
 
-    `send(peer, message)` sends without waiting for the log. The node keeps `members`, the configuration in
-    force, up to date.
+    `send(peer, message)` must send without waiting for a sync. The node keeps `members` up to date.
     """
 
     def __init__(
@@ -72,17 +69,16 @@ class ReadIndex:
         self._rounds: deque[_Round] = deque()
         self._number = 0
         self._probe_due = 0.0
-        self._to_ask: list[Done] = []  # for the follower's next question
+        self._to_ask: list[Done] = []  # for the follower's next request
         self._asked: deque[_Asked] = deque()
         self._asked_of = ""
-        # The ids begin at a random number. So a response to a question from before a restart matches no question after
-        # it. Its index would be too old: a write may have been acknowledged in between.
+        # Start at a random id, so that a reply from before a restart, whose index may be stale, matches no request.
         self._asked_id = chance.getrandbits(48)
 
     def request(self, done: Done) -> None:
-        """Call `done(None)` once this node has applied every write that was acknowledged before now.
+        """Call `done(None)` once this node has applied every write acknowledged so far.
 
-        The question is sent by the next `step`.
+        Nothing is sent until the next `step`.
         """
         if self._engine.is_leader:
             self._waiting.append(lambda index: self._wait_for(index, done))
@@ -90,7 +86,7 @@ class ReadIndex:
             self._to_ask.append(done)
 
     def applied(self, index: int) -> None:
-        """Serve the reads that waited for `index`, which the state machine has now applied."""
+        """Release the reads that were waiting for the state machine to reach `index`."""
         self._applied = index
         if not self._until_applied:
             return
@@ -106,10 +102,9 @@ class ReadIndex:
         return not (self._waiting or self._rounds or self._to_ask or self._asked)
 
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
-        """Send the questions that are due. Called once in each loop iteration. `commit_term` is the term of the entry
-        at `commit_index`."""
+        """Send any probes and requests that are due. `commit_term` is the term of the entry at `commit_index`."""
         if self._engine.is_leader:
-            if self._to_ask:  # they came in the iteration in which this node was elected
+            if self._to_ask:  # queued just before this node was elected
                 asked, self._to_ask = self._to_ask, []
                 for done in asked:
                     self.request(done)
@@ -119,7 +114,7 @@ class ReadIndex:
                 self._waiting = []
                 self._send_probe(now)
             elif self._rounds and now >= self._probe_due:
-                self._send_probe(now)  # again, because the last one may have been lost with a connection
+                self._send_probe(now)  # the last probe may have been lost
             self._take_ready()
             return
         while self._asked and self._asked[0].deadline <= now:
@@ -128,7 +123,7 @@ class ReadIndex:
             waiting, self._to_ask = self._to_ask, []
             leader = self._engine.leader
             if not leader or not can_reach(leader):
-                self._fail(waiting, "no leader can be reached now")
+                self._fail(waiting, "no leader is reachable")
                 return
             self._asked_of = leader
             self._asked_id += 1
@@ -141,7 +136,7 @@ class ReadIndex:
 
     @property
     def due(self) -> float | None:
-        """When to call `step` next even if nothing else happens; None if there is no need."""
+        """The deadline for the next call to `step`, or None."""
         if self._rounds:
             return self._probe_due
         return self._asked[0].deadline if self._asked else None
@@ -168,7 +163,7 @@ class ReadIndex:
                     return
 
     def leadership_lost(self) -> None:
-        """Note that this node does not lead any more. Tell the waiting reads to ask again."""
+        """Fail the reads that are waiting for a round, so that their callers retry."""
         waiting = [ready for waiting_round in self._rounds for ready in waiting_round.waiting]
         waiting.extend(self._waiting)
         self._rounds.clear()
@@ -177,14 +172,14 @@ class ReadIndex:
             ready(0)
 
     def leader_lost(self, peer: str = "") -> None:
-        """Fail the questions to a leader that is gone and will not respond. Without a name, this means any leader."""
+        """Fail the outstanding requests to `peer`, or to any leader if `peer` is empty."""
         if peer in ("", self._asked_of):
             asked, self._asked = self._asked, deque()
             for question in asked:
                 self._fail(question.waiting, "the leader changed")
 
     def fail_all(self) -> None:
-        """Fail all reads, because this node stops."""
+        """Fail all pending reads."""
         self.leadership_lost()
         self.leader_lost()
         self._fail(self._to_ask, "this node stopped")

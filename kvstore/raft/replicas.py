@@ -1,14 +1,12 @@
-"""Decides which peers the engine may send to, and which peers get a snapshot.
+"""Replication flow control: decides which peers receive appends, and which need a snapshot.
 
-The engine sends only to peers that it believes to be connected. It is told so only if the connection has room and no
-snapshot is on its way. So a slow peer cannot put the whole log in memory (fault 20). And a peer that needs entries
-older than our log gets no appends, which it could only refuse.
+The engine sends only to peers that are marked as connected. A peer is unmarked while its send queue is full, so that a
+slow peer cannot pull the whole log into memory (fault 20). It is also unmarked while it needs a snapshot, because it
+would reject every append. This module sends it heartbeats instead, to keep it from starting an election.
 
-While a peer receives a snapshot, this module sends it heartbeats. Otherwise the peer would start an election.
-
-The log keeps the entries after a snapshot until the peer has them. For this, the log may grow by the size of the
-snapshot, plus a margin. Example: if 3 GB are written while a snapshot of 1 GB is sent, the peer's link is slower than
-the writes, and it can never catch up. The leader then drops the entries, and raises an alarm.
+The entries after a snapshot are retained until the peer has received them, up to the snapshot's size plus a margin. For
+example, if 3 GB are written while a 1 GB snapshot is sent, the peer's link is slower than the write rate, and it can
+never catch up. The leader then drops the entries and raises an alarm.
 """
 
 from __future__ import annotations
@@ -27,21 +25,20 @@ from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Transport
 from kvstore.system.env import Environment, Log
 
-# The wait after a failed snapshot. A peer whose disk is full cannot take the next one either, and each
-# costs a flush here.
+# The backoff after a failed snapshot. Each attempt costs a flush, and a peer with a full disk would only fail again.
 RETRY_S = 5.0
-# For a peer that catches up, the log may grow to this many times the size of its snapshot, plus `LOG_MARGIN_BYTES`. The
-# margins are for the usual tail of the log, for bursts, and for the time in which the peer checks the snapshot.
+# While a peer catches up, the log may grow to this multiple of its snapshot's size, plus `LOG_MARGIN_BYTES`. The slack
+# covers the usual log tail, write bursts, and the time that the peer takes to verify the snapshot.
 LOG_PER_SNAPSHOT_BYTE = 1.5
 LOG_MARGIN_BYTES = 512 * 1024 * 1024
-# The log waits this long for a peer that catches up and is not connected. In this time a peer can restart.
+# How long entries are retained for a peer that disconnects while catching up; long enough for a restart.
 AWAY_S = 60.0
-# An alarm ends when the peer lacks at most this many entries, plus a hundredth of the log. Under load, even a fast peer
-# always lacks some.
+# A peer has caught up when it lags by at most this many entries plus 1% of the log. Under load, some entries are always
+# in flight.
 _UNDER_WAY_MIN = 16
-# Lost entries are resent within moments, so the alarm stays on long enough for a person to be told.
+# Lost entries are resent almost immediately, so keep the alarm active long enough for an operator to be alerted.
 LOST_ALARM_S = 600.0
-# A node that is being repaired says so every few seconds. Afterwards it raises the alarm itself.
+# A node under repair renews this alarm every few seconds. Afterwards, it reports the alarm itself.
 DAMAGED_ALARM_S = 5.0
 
 
@@ -49,13 +46,15 @@ class _CatchUp(Struct):
     """A peer that needs the entries after a snapshot, which it is receiving or has installed."""
 
     connected_at: float
-    index: int = 0  # of the snapshot's last entry; 0 until the snapshot is written
+    index: int = 0  # the snapshot's last index, or 0 until the snapshot is written
     snapshot_bytes: int = 0
 
 
 class Replicas:
-    """The peers of a leader. `send(peer, message)` sends without waiting for the log. `wake()` asks for an
-    iteration."""
+    """The replication state of each peer.
+
+    `send(peer, message)` must send without waiting for a sync. `wake()` schedules a loop iteration.
+    """
 
     def __init__(
         self,
@@ -77,19 +76,19 @@ class Replicas:
         self._wake = wake
         self._log = log
         self._heartbeat_s = heartbeat_s
-        self._no_room: set[str] = set()  # their connection has no room, until the transport reports that it was drained
-        self._need_snapshot: set[str] = set()  # they need a snapshot, and it has not begun yet
+        self._no_room: set[str] = set()  # peers whose send queue is full
+        self._need_snapshot: set[str] = set()  # peers whose snapshot has not started yet
         self._receiving: set[str] = set()
-        self._repairing: set[str] = set()  # they receive a snapshot too, but may still be appending entries
+        self._repairing: set[str] = set()  # peers receiving a repair snapshot, which may still accept appends
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
-        self._expiring: dict[str, dict[str, float]] = {}  # by peer: alarms that end by themselves, and when
+        self._expiring: dict[str, dict[str, float]] = {}  # peer -> temporary alarm -> expiry time
         self._stalled: list[str] = []
         self._alive_due = 0.0
-        self._retry_at: dict[str, float] = {}  # when a peer gets its next snapshot after one failed; only members
+        self._retry_at: dict[str, float] = {}  # when each member's failed snapshot may be retried
 
     def connect(self, peer: str) -> None:
-        """Tell the engine whether it may send to a peer now."""
+        """Update whether the engine may send to a peer."""
         free = peer not in self._no_room and peer not in self._receiving and peer not in self._need_snapshot
         self._engine.set_connected(peer, free and self._transport.connected(peer))
 
@@ -98,20 +97,20 @@ class Replicas:
         self.connect(peer)
 
     def down(self, peer: str) -> None:
-        if peer not in self._alarms:  # a peer reconnects after its repair, and must not wait for a retry then
+        if peer not in self._alarms:  # a peer reconnects after its repair, and should not face a backoff
             self._retry_at.pop(peer, None)
         self._no_room.discard(peer)
         self._engine.set_connected(peer, False)
 
     def append_not_sent(self, peer: str, first_unsent: int) -> None:
-        """Note that the connection had no room for an append. Continue from `first_unsent` once there is room."""
+        """Pause a peer whose send queue is full, and resume from `first_unsent` once it drains."""
         if self._transport.connected(peer):
             self._no_room.add(peer)
         self._engine.set_connected(peer, False)
         self._engine.set_next_index(peer, min(first_unsent, self._engine.next_index(peer)))
 
     def pause(self, peer: str) -> None:
-        """Stop sending to a peer for this iteration, because it was sent enough. Continue in the next iteration."""
+        """Stop sending to a peer until the next iteration."""
         self._engine.set_connected(peer, False)
         self._env.scheduler.call_soon(self._resume, peer)
 
@@ -120,23 +119,22 @@ class Replicas:
         self._wake()
 
     def needs_snapshot(self, peer: str) -> None:
-        """Note that a peer needs entries older than our log. The engine calls this, so `step` starts the snapshot."""
+        """Mark a peer as needing a snapshot. This is called from inside the engine, so `step` starts the transfer."""
         self._need_snapshot.add(peer)
         if peer not in self._receiving:
-            self._catching_up.pop(peer, None)  # the log no longer holds the entries that it needs
+            self._catching_up.pop(peer, None)  # the entries that it needs have been compacted
         self._engine.set_connected(peer, False)
 
     def lowest_needed(self, flushed: int) -> int:
-        """Return the lowest log index to keep after a flush at `flushed`, for peers that are catching up.
+        """Return the lowest log index that peers still need after a flush at `flushed`.
 
-        If the entries after a snapshot were dropped before the peer has installed it, the peer would need another
-        snapshot.
+        Dropping the entries that follow a peer's snapshot would force it to fetch another snapshot.
         """
         now, lowest = self._env.clock.monotonic(), flushed
         for peer, catch_up in list(self._catching_up.items()):
             if self._transport.connected(peer):
                 catch_up.connected_at = now
-            # Keep also the last entry that the peer holds: an append names the term of the entry before it.
+            # Keep the peer's last entry too, because an append carries the term of the preceding entry.
             match = 0 if peer in self._receiving else self._engine.match_index(peer)
             held = max(catch_up.index, match)
             log_bytes = self._engine.wal.bytes_from(held) if held else 0
@@ -147,8 +145,8 @@ class Replicas:
                 self._raise_alarm(
                     peer,
                     TOO_SLOW,
-                    f"it lacks {log_bytes} bytes of the log after a snapshot of {catch_up.snapshot_bytes} bytes: its "
-                    "link or its disk is slower than the writes; make them faster, or write less",
+                    f"it is {log_bytes} bytes of log behind after a snapshot of {catch_up.snapshot_bytes} bytes: its "
+                    "network or disk cannot keep up; upgrade them, or reduce the write rate",
                 )
             else:
                 lowest = min(lowest, held)
@@ -171,14 +169,14 @@ class Replicas:
         self._engine.forget_acks(peer)
 
     def set_stalled(self, peers: list[str]) -> None:
-        """Raise an alarm for these peers, except for those that receive a snapshot or have an alarm already."""
+        """Set the stalled peers, ignoring those that are receiving a snapshot or already have an alarm."""
         before, self._stalled = self._stalled, [one for one in peers if one not in (*self._receiving, *self._alarms)]
         for peer in self._stalled:
             if peer not in before:
-                self._log.warning("peer makes no progress", peer=peer, alarm=FOLLOWER_STALLED)
+                self._log.warning("peer is not making progress", peer=peer, alarm=FOLLOWER_STALLED)
 
     def repair(self, peer: str, now: float, *, sends_snapshot: bool) -> None:
-        """Raise an alarm for a peer whose state is damaged, and perhaps send it a snapshot. Followers do this too."""
+        """Raise an alarm for a peer with a damaged state, and optionally send it a snapshot. Also used by followers."""
         self._expiring.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
         if sends_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
             self._log.info("peer needs a snapshot", peer=peer)
@@ -197,11 +195,11 @@ class Replicas:
 
     @property
     def due(self) -> float | None:
-        """When to call `step` next even if nothing else happens; None if there is no need."""
+        """The deadline for the next call to `step`, or None."""
         return self._alive_due if self._receiving or self._need_snapshot else None
 
     def step(self, now: float) -> None:
-        """Start the snapshots that are due, and send heartbeats. A leader calls this once in each loop iteration."""
+        """Start any snapshots that are due, and send heartbeats. The leader calls this once per loop iteration."""
         if self._alarms:
             for peer in [peer for peer in self._alarms if self._is_up_to_date(peer)]:
                 del self._alarms[peer]
@@ -225,7 +223,7 @@ class Replicas:
                 self._send(peer, ReadProbe(self._engine.term, 0))
 
     def _is_up_to_date(self, peer: str) -> bool:
-        """Return whether a peer lacks no more than the entries that may be on their way to it."""
+        """Return whether a peer lags by no more than the entries that may be in flight."""
         wal = self._engine.wal
         on_their_way = _UNDER_WAY_MIN + len(wal.entries) // 100
         return self._engine.match_index(peer) >= max(wal.first_index, wal.last_index - on_their_way)
@@ -241,7 +239,7 @@ class Replicas:
         else:
             self._log.warning("snapshot not sent", peer=peer, error=str(error))
             self._catching_up.pop(peer, None)
-            # "closed" says nothing about the peer: this node cancelled the snapshot itself.
+            # "closed" means that this node cancelled the snapshot, so the peer is not at fault.
             if error is not None and error.code != "closed":
                 self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
                 if error.code != "snapshot_declined" and self._engine.is_leader and self._transport.connected(peer):
@@ -250,7 +248,7 @@ class Replicas:
         self._wake()
 
     def set_members(self, names: Collection[str]) -> None:
-        """Replace the members. Cancel the snapshots of all others."""
+        """Forget the peers that are not in `names`, and cancel their snapshots."""
         self._need_snapshot.intersection_update(names)
         for by_peer in (self._catching_up, self._alarms, self._retry_at, self._expiring):
             for peer in by_peer.keys() - set(names):

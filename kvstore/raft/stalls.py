@@ -1,7 +1,7 @@
-"""Detects nodes that are alive but make no progress. Pure: the caller passes the time in, in monotonic seconds.
+"""Detects nodes that are alive but make no progress. The caller supplies the time, in monotonic seconds.
 
 A slow sync runs in a thread, so a leader whose disk hangs keeps sending heartbeats while nothing commits. It must
-step aside, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares
+step down, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares
 itself with the other voters, which write the same entries at the same time. One very long sync is enough evidence.
 Shorter ones count only if the same voter is persistently far faster.
 
@@ -29,15 +29,15 @@ REMEMBER_S = 300.0
 SLOWER_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
 FLUSH_STALL_S, SYNCS_PER_FLUSH = 10.0, 8
-# A node leaves consensus until its sync returns, if that takes this long and the others go on without it. This bounds
-# its unsynced entries. A cluster that waits for this node has at most a quarter as many in flight.
+# A node leaves consensus if a sync hangs for this long while the others continue without it, which bounds its unsynced
+# entries. A cluster that is waiting for this node has at most a quarter as many in flight.
 SYNC_HANG_S, UNSYNCED_ENTRIES_MAX = 10.0, 16
 # A follower that is restarting acknowledges entries again within this time.
 FOLLOWER_STALL_S = 5.0
 
 
 class _Unsynced(Struct):
-    """An entry that the leader has not synced. `peer_s` is how long each other voter needed for it."""
+    """An entry that the leader has not synced. `peer_s` is how long each other voter took to acknowledge it."""
 
     index: int
     appended_at: float
@@ -48,21 +48,24 @@ class Stalls:
     """The progress of a node's disk and, while it leads, of its followers. Update it at least once per heartbeat."""
 
     def __init__(self) -> None:
-        self._slow_at, self._acceptable_s = -math.inf, math.inf  # when the disk was last too slow, and by which limit
+        self._slow_at, self._acceptable_s = -math.inf, math.inf  # when the disk was last too slow, and the limit used
         self._required_s = PERSISTENT_S  # doubles with each transfer, in case the slowness follows the leadership
         self.role_changed()
 
     def role_changed(self) -> None:
         self._compared_at = -math.inf
-        self._faster_for_s: dict[str, float] = {}  # by voter: for how long it has been far faster
+        self._faster_for_s: dict[str, float] = {}  # how long each voter has been much faster
         self._unsynced: deque[_Unsynced] = deque()  # at most one for each unsynced entry
-        self._progress: dict[str, tuple[int, float]] = {}  # by peer: its last index, and since when it has stood there
+        self._progress: dict[str, tuple[int, float]] = {}  # each peer's match index, and when it last changed
 
     def leader_delay(
         self, now: float, last_index: int, durable_index: int, held: Mapping[str, int], sync_s: float
     ) -> tuple[float, str]:
-        """Return how long the leader's log has taken, as a multiple of what is acceptable, and a voter that is
-        persistently far faster than the leader's typical `sync_s`, or "". `held` maps voters to their last index."""
+        """Compare the leader's disk with those of the voters in `match_indexes`.
+
+        Return the leader's sync delay as a multiple of the acceptable delay, and the name of a voter that is
+        persistently much faster than the leader's typical `sync_s`, or "".
+        """
         unsynced, delay, faster = self._unsynced, 0.0, ""
         if sync_s <= VERY_SLOW_S:
             self._faster_for_s.clear()
@@ -97,7 +100,7 @@ class Stalls:
         return is_slow
 
     def stalled_followers(self, now: float, commit_index: int, held: Mapping[str, int]) -> list[str]:
-        """Return the followers that lack committed entries and do not catch up. `held` has the last index of each."""
+        """Return the followers that are behind the commit index and are not making progress."""
         before, self._progress = self._progress, {}
         for peer, index in held.items():
             if index < commit_index:

@@ -1,4 +1,4 @@
-"""One timer that wakes a node when its next task is due."""
+"""The timer that wakes a node when its next task is due."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SOONEST_S = 0.001
 
 
 class ResettableTimer:
-    __slots__ = ("_at", "_env", "_timer", "_wake")
+    __slots__ = ("_fires_at", "_env", "_timer", "_wake")
 
     def __init__(self, env: Environment, wake: Callable[[], None]) -> None:
         self._env = env
@@ -21,10 +21,10 @@ class ResettableTimer:
         self._at = 0.0
 
     def set(self, due: float) -> None:
-        """Wake the node at `due` at the latest. `due` is in monotonic seconds; infinity means that nothing is due.
+        """Wake the node no later than `due`, in monotonic seconds. Infinity means that nothing is due.
 
-        If the timer is set to an earlier time, it stays: the node then wakes early, and sets it again. This costs less
-        than moving the timer with every message, and most deadlines move with every message.
+        An earlier timer is left running, so the node may wake early and set it again. That is cheaper than rescheduling
+        on every message, which is how often most deadlines move.
         """
         if self._timer is not None:
             if self._at <= due:

@@ -1,1 +1,1 @@
-"""Sends a copy of the state to a peer that needs entries older than the log. Begin with `snapshots.py`."""
+"""Sends a copy of the state to a peer that needs compacted entries. Start with `snapshots.py`."""

@@ -1,6 +1,6 @@
-"""Writes a checkpoint to disk, and describes its files. With this, the receiver can prove that it has the same files.
+"""Writes a checkpoint and checksums its files, so that the receiver can verify its copy.
 
-Everything here runs in a thread, and reads files one block at a time.
+These functions run in a thread, and read one block at a time.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES, FileInfo, Offer
 from kvstore.system.env import Files
 
-# The size of one read, and of the work for one hop to a thread: four chunks.
+# The size of one read, and of the work handed to a thread at a time.
 BLOCK_BYTES = 4 * CHUNK_BYTES
 
 
 def take(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Offer:
-    """Write a checkpoint into `path` and return its description. Reads every file once. If it raises, nothing stays."""
+    """Write a checkpoint to `path`, and return an offer that describes it. On error, remove `path`."""
     try:
         checkpoint = machine.checkpoint(path)
         infos = []
         for name in files.list_dir(path):
             wire.check_name(name)
             if files.is_dir(f"{path}/{name}"):
-                raise InternalError(f"the checkpoint in {path} holds a directory, {name}; only files can be sent")
+                raise InternalError(f"the checkpoint in {path} contains a directory, {name}; only files can be sent")
             infos.append(describe(files, path, name))
         if not infos or len(infos) > wire.FILES_MAX:
-            raise InternalError(f"the checkpoint in {path} holds {len(infos)} files; 1 to {wire.FILES_MAX} can be sent")
+            raise InternalError(f"the checkpoint in {path} contains {len(infos)} files; expected 1 to {wire.FILES_MAX}")
     except BaseException:
         files.remove_tree(path)
         raise
@@ -38,7 +38,7 @@ def take(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Of
 
 
 def describe(files: Files, path: str, name: str) -> FileInfo:
-    """Return a file's size and checksum, as the disk or its cache has it now."""
+    """Return a file's size and checksum. Reads may be served from the page cache."""
     with closing(files.open(f"{path}/{name}")) as file:
         size, at, crc = file.size(), 0, 0
         while at < size:

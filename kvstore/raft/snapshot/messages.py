@@ -1,16 +1,15 @@
-"""The messages between the sender and the receiver of a snapshot, as bytes. Pure.
+"""The wire format of a snapshot transfer.
 
     sender    Offer     the checkpoint, and each file's name, size and checksum
-    receiver  Want      how many bytes of each file it has; repeated after End if a file is damaged
+    receiver  Want      the offset at which to resume each file; repeated after End if a file is damaged
     sender    chunks    the rest of each file, in order, each chunk with its own checksum
-    sender    End       everything that was wanted has been sent
-    receiver  Done      the snapshot is installed, or an error code and message
+    sender    End       all requested data has been sent
+    receiver  Done      the final result: success, or an error code and message
 
-If the stream ends before Done, the sender may try again. Then Want says which parts need not be sent twice.
-Done is final.
+If the stream closes before Done, the sender may reconnect and resume.
 
-A chunk is a binary header and data. All other messages are msgpack arrays that begin with a tag. A chunk begins with a
-zero byte, and no msgpack array does, so they cannot be confused.
+A chunk is a binary header followed by data. All other messages are tagged msgpack arrays. A chunk starts with a zero
+byte, which a msgpack array never does.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.raft.model.fsm import Checkpoint
 
 CHUNK_BYTES = 256 * 1024
-# RocksDB makes files of 64 MiB. Ten thousand of them are far more than one node should hold.
+# RocksDB writes 64 MiB files, so this is far more data than one node should store.
 FILES_MAX = 10_000
 _NAME_BYTES_MAX = 255
 _CHUNK = struct.Struct(">BIQI")
@@ -42,7 +41,7 @@ class FileInfo(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Offer(Struct, array_like=True, frozen=True, tag=1):
-    """`id` is a random number from the moment when the checkpoint was taken. The same id means the same bytes."""
+    """A snapshot's manifest. `id` is generated randomly for each checkpoint, so equal ids imply equal contents."""
 
     id: str
     index: _Count
@@ -60,7 +59,7 @@ class Offer(Struct, array_like=True, frozen=True, tag=1):
 
 
 class Want(Struct, array_like=True, frozen=True, tag=2):
-    """For each file of the offer, how many of its first bytes the receiver has."""
+    """The number of bytes that the receiver already has of each offered file."""
 
     positions: tuple[_Count, ...]
 
@@ -70,7 +69,7 @@ class End(Struct, array_like=True, frozen=True, tag=3):
 
 
 class Done(Struct, array_like=True, frozen=True, tag=4):
-    """An empty `code` means that the snapshot is installed, or not needed any more."""
+    """The result of a transfer. An empty `code` means that the snapshot was installed or is no longer needed."""
 
     code: str = ""
     message: str = ""
@@ -98,16 +97,16 @@ def encode_chunk(file: int, offset: int, data: bytes) -> bytes:
 
 
 def decode(body: bytes) -> Message | Chunk:
-    """Return the message in `body`. Raises `Refused(malformed_frame)`. `is_whole` checks the checksum of a chunk."""
+    """Decode a message, or raise `Refused(malformed_frame)`. Use `is_intact` to verify a chunk's checksum."""
     if body[:1] == b"\0":
         if len(body) <= CHUNK_HEADER_BYTES:
-            raise Refused("a snapshot chunk without data", code="malformed_frame")
+            raise Refused("empty snapshot chunk", code="malformed_frame")
         _, file, offset, crc32c = _CHUNK.unpack_from(body)
         return Chunk(file, offset, crc32c, body[CHUNK_HEADER_BYTES:])
     try:
         message = _decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Refused(f"not a valid snapshot message: {error}", code="malformed_frame") from None
+        raise Refused(f"invalid snapshot message: {error}", code="malformed_frame") from None
     if isinstance(message, Offer):
         _check_offer(message)
     return message
@@ -118,15 +117,15 @@ def is_whole(chunk: Chunk) -> bool:
 
 
 def check_name(name: str) -> None:
-    """Check that a name is a plain file name. The receiver makes a path in its directory from it."""
+    """Check that `name` is a plain file name, because the receiver uses it to build a path."""
     if not name or name in (".", "..") or "/" in name or "\0" in name or len(name.encode()) > _NAME_BYTES_MAX:
-        raise Refused(f"a snapshot may not hold a file called {name[:300]!r}", code="malformed_frame")
+        raise Refused(f"invalid file name in snapshot: {name[:300]!r}", code="malformed_frame")
 
 
 def _check_offer(offer: Offer) -> None:
     if not offer.id or not offer.files or len(offer.files) > FILES_MAX:
-        raise Refused(f"a snapshot of {len(offer.files)} files; it must have 1 to {FILES_MAX}", code="malformed_frame")
+        raise Refused(f"snapshot contains {len(offer.files)} files; expected 1 to {FILES_MAX}", code="malformed_frame")
     for file in offer.files:
         check_name(file.name)
     if len({file.name for file in offer.files}) != len(offer.files):
-        raise Refused("a snapshot that names a file twice", code="malformed_frame")
+        raise Refused("duplicate file name in snapshot", code="malformed_frame")

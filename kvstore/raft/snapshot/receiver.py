@@ -1,19 +1,15 @@
-"""Receives one snapshot at a time into a directory of its own. When every byte is verified, the node installs it.
+"""Receives one snapshot at a time into a new directory, verifies it, and hands it to the node to install.
 
-    receiving   chunks are checked and written, in the order in which they arrive
-    verifying   every file is synced, read again and compared with the offer's checksum; damaged files are fetched again
-    inspecting  the state machine verifies every record, and that this is the announced checkpoint
-    installing  the node installs it or refuses; if the node is busy, it is asked again
+    receiving   chunks are checked and written in order of arrival
+    verifying   every file is synced, reread and compared with the offer's checksum; damaged files are refetched
+    inspecting  the state machine verifies every record, and the checkpoint is compared with the offer
+    installing  the node installs or rejects the snapshot; retried while the node is busy
 
-Rules:
-
-- A snapshot counts only after the node has switched to its directory. Before that, a crash or an error leaves
-  only a leftover.
-- The stream may break and come back with the same offer. An offer of a newer snapshot replaces the one that is
-  arriving, unless that is being verified already.
-- A thread does all work on files, one task at a time, in order. If more than `WAITING_BYTES_MAX` wait for it, the
-  stream is not read until they are fewer.
-- If the disk is full or fails, the snapshot ends and its files are removed.
+- A snapshot takes effect only when the node switches to its directory. An earlier crash leaves only unused files.
+- An interrupted transfer resumes if the sender repeats its offer. A different offer replaces the current transfer,
+  unless verification has started.
+- All file I/O runs sequentially in a thread. Reading from the stream pauses while `BUFFERED_BYTES_MAX` are queued.
+- If the disk fills up or fails, the transfer is aborted and its files are removed.
 """
 
 from __future__ import annotations
@@ -37,14 +33,14 @@ from kvstore.raft.wire.transport import Connection
 from kvstore.system.env import Environment, File, Log
 from kvstore.system.timing.countdown import Countdown
 
-# If the disk is slower than the network, the sender must wait. Otherwise this process would need more and more memory.
+# Applies backpressure when the disk is slower than the network, which bounds memory use.
 WAITING_BYTES_MAX = 4 * 1024 * 1024
-# Sync this often while receiving. If a gigabyte were synced at the end, logs on the same disk would wait for seconds.
+# Sync incrementally, because syncing a gigabyte at the end would stall any log on the same disk for seconds.
 SYNC_BYTES = 2 * 1024 * 1024
-# The sender tries to come back for about 20 s. After that, nobody needs the bytes that have arrived.
+# How long a partial snapshot is kept. The sender stops trying to reconnect after about 20 s.
 KEPT_S = 60.0
-# A node cannot install while it flushes or syncs in a thread. Asking the node again is cheap; sending the snapshot
-# again is not. After 10 s it is more than a flush, and the sender should know.
+# A node cannot install a snapshot during a flush or a threaded sync, and retrying is far cheaper than resending. After
+# 10 s, which is longer than a normal flush, the error is reported to the sender.
 INSTALL_RETRY_S = 0.2
 INSTALL_ATTEMPTS_MAX = 50
 
@@ -53,28 +49,27 @@ class SnapshotHandler(Protocol):
     """The parts of the node that the receiver uses."""
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        """Return None if the peer may send this snapshot now, otherwise the reason."""
+        """Return None to accept the offered snapshot, or an error to reject it."""
 
     def snapshot_held(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the node holds all of this already. Then it is not sent, and counts as installed."""
+        """Return whether the node already has this data, in which case the transfer is skipped and succeeds."""
 
     def snapshot_received(
         self, peer: str, checkpoint: Checkpoint, path: str, finish: Callable[[KvError | None], None]
     ) -> None:
-        """Install the verified and synced checkpoint in `path`, by switching the `StateDirectory` to it.
+        """Install the verified and synced checkpoint in `path` by switching the `StateDirectory` to it.
 
-        In any case call `finish` once, with None or an error; the sender gets it. If the node did not switch, the
-        files are removed. If the error has the code `unavailable`, the node is asked again for a while before the
-        sender gets it.
+        Call `finish` exactly once, with None or an error to report to the sender. An `unavailable` error is retried for
+        a while first. Unless the node has switched to the directory, it is then removed.
         """
 
 
 class Worker:
-    """Does work on files in a thread, one task after the other. Then it calls `done(result, error)` on the loop."""
+    """Runs tasks sequentially in a thread, and calls each task's `done(result, error)` on the loop."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        # Bounded by its users: one task for the chunks of each stream, and one for each state of a snapshot.
+        # Bounded by the callers, which queue one task per stream for chunks, and one per phase of a snapshot.
         self._waiting: deque[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]]] = deque()
         self.is_busy = False
         self._idle: asyncio.Event | None = None
@@ -117,7 +112,7 @@ class _State(Enum):
 
 
 class _Partial(Struct, eq=False):
-    """A snapshot that is arriving. While work on it runs, its positions and files belong to the worker's thread."""
+    """An incoming snapshot. While a task is running, the worker thread owns its positions and files."""
 
     peer: str
     offer: Offer
@@ -128,13 +123,13 @@ class _Partial(Struct, eq=False):
     inbound: _Inbound | None = None
     chunks: list[Chunk] = []
     waiting_bytes: int = 0
-    unsynced: set[int] = set()  # the numbers of files
+    unsynced: set[int] = set()  # indexes into `offer.files`
     unsynced_bytes: int = 0
     is_writing: bool = False
     install_attempts: int = 0
 
     def drop_chunks(self) -> None:
-        """Forget the chunks that are not being written yet."""
+        """Discard the chunks that have not been handed to the worker yet."""
         self.chunks.clear()
         self.waiting_bytes = 0
 
@@ -149,7 +144,7 @@ class SnapshotReceiver:
         log: Log,
         kept_s: float = KEPT_S,
     ) -> None:
-        """`kept_s` is how long an incomplete snapshot waits for its sender to reconnect."""
+        """Create a receiver that keeps a partial snapshot for `resume_timeout_s` after its sender disconnects."""
         self._kept_s = kept_s
         self._env = env
         self._inspect = inspect
@@ -158,7 +153,7 @@ class SnapshotReceiver:
         self._log = log
         self._worker = Worker(env)
         self._partial: _Partial | None = None
-        self._installed = ""  # the id of the last installed snapshot: its sender may not know yet that it is installed
+        self._installed = ""  # the last installed snapshot, in case its sender missed the result
         self._is_stopped = False
 
     def accept(self, peer: str) -> _Inbound:
@@ -166,41 +161,41 @@ class SnapshotReceiver:
         return _Inbound(self, peer)
 
     def stop(self) -> None:
-        """Accept nothing more. The next start removes a snapshot that is not installed."""
+        """Stop receiving. Any partial snapshot is removed at the next startup."""
         self._is_stopped = True
         partial = self._partial
         if partial is not None:
             self._forget(partial, Unavailable("this node is stopping", code="shutting_down"))
 
     async def finish(self) -> None:
-        """Wait until no thread works here any more. Call `stop` first."""
+        """Wait for the worker thread to become idle. Call `stop` first."""
         await self._worker.finish()
 
     @property
     def is_active(self) -> bool:
-        """Whether a snapshot is arriving, or files are being removed after one."""
+        """Whether a snapshot is being received or cleaned up."""
         return self._partial is not None or self._worker.is_busy
 
     @property
     def progress(self) -> tuple[int, int]:
-        """(written, total) bytes of the snapshot that is arriving; zeroes if there is none."""
+        """The (written, total) bytes of the incoming snapshot, or (0, 0)."""
         partial = self._partial
         return (sum(partial.positions), partial.offer.size_bytes) if partial is not None else (0, 0)
 
-    # --- messages of the sender ---------------------------------------------------------------------------------------
+    # --- messages from the sender -------------------------------------------------------------------------------------
 
     def offered(self, inbound: _Inbound, offer: Offer) -> None:
         if self._is_stopped:
             inbound.break_off(Unavailable("this node is stopping", code="shutting_down"))
             return
-        # The node may hold it already, for example if it died during the install. A refusal would make the sender wait.
+        # The node may already have it, for example after a crash mid-install. An error would make the sender back off.
         if offer.id == self._installed or self._handler.snapshot_held(offer.checkpoint):
             inbound.send(Done())
             return
         partial = self._partial
         if partial is not None and partial.state is not _State.RECEIVING:
-            # The verified one is worth more than a new one. The sender will ask again.
-            inbound.break_off(Unavailable("another snapshot is being installed here", code="unavailable"))
+            # Prefer the snapshot that has fully arrived. The sender will retry.
+            inbound.break_off(Unavailable("another snapshot is being installed", code="unavailable"))
             return
         refusal = self._handler.snapshot_offered(inbound.peer, offer.checkpoint)
         if refusal is not None:
@@ -210,7 +205,7 @@ class SnapshotReceiver:
             self._resume(partial, inbound)
             return
         if partial is not None:
-            self._discard(partial, Unavailable("a newer snapshot is on its way here", code="unavailable"))
+            self._discard(partial, Unavailable("superseded by a newer snapshot", code="unavailable"))
         self._begin(inbound, offer)
 
     def _begin(self, inbound: _Inbound, offer: Offer) -> None:
@@ -226,16 +221,16 @@ class SnapshotReceiver:
     def _resume(self, partial: _Partial, inbound: _Inbound) -> None:
         partial.countdown.stop()
         if partial.inbound is not None:
-            partial.inbound.break_off(Unavailable("the sender came back on another stream", code="closed"))
+            partial.inbound.break_off(Unavailable("the sender reconnected on another stream", code="closed"))
         partial.inbound = inbound
         inbound.partial = partial
         if not partial.is_writing:
             inbound.send(Want(tuple(partial.positions)))
-        # Otherwise `_written` sends it, when the positions are known.
+        # Otherwise, `_on_written` sends it once the positions are known.
 
     def chunk_received(self, partial: _Partial, chunk: Chunk) -> None:
         if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
-            self._out_of_order(partial, "a chunk")
+            self._out_of_order(partial, "Chunk")
             return
         partial.chunks.append(chunk)
         partial.waiting_bytes += len(chunk.data)
@@ -245,14 +240,16 @@ class SnapshotReceiver:
 
     def end_received(self, partial: _Partial) -> None:
         if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
-            self._out_of_order(partial, "an end")
+            self._out_of_order(partial, "End")
             return
         partial.inbound.has_ended = True
         self._verify_when_written(partial)
 
     def _out_of_order(self, partial: _Partial, what: str) -> None:
         if partial.inbound is not None:
-            partial.inbound.break_off(Refused(f"{what} out of order ({partial.state.value})", code="malformed_frame"))
+            partial.inbound.break_off(
+                Refused(f"unexpected {what} message while {partial.state.value}", code="malformed_frame")
+            )
 
     def stream_lost(self, inbound: _Inbound) -> None:
         partial = inbound.partial
@@ -263,12 +260,12 @@ class SnapshotReceiver:
             partial.countdown.start(self._kept_s, self._given_up, partial)
 
     def _given_up(self, partial: _Partial) -> None:
-        self._discard(partial, Unavailable("the sender did not come back", code="timeout"))
+        self._discard(partial, Unavailable("the sender did not reconnect", code="timeout"))
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def _prepare(self, partial: _Partial) -> None:
-        """Make the directory and reserve the space, so that a full disk is noticed at once. Runs in a thread."""
+        """Create and preallocate the files, so that a full disk is detected early. Runs in a thread."""
         files = self._env.files
         files.make_dirs(partial.path)
         for info in partial.offer.files:
@@ -284,21 +281,21 @@ class SnapshotReceiver:
         self._worker.run(lambda: self._write_chunks(partial, chunks), lambda _, error: self._written(partial, error))
 
     def _write_chunks(self, partial: _Partial, chunks: list[Chunk]) -> None:
-        """Write chunks, and count in `positions` what was written. Runs in a thread.
+        """Write chunks and advance `positions`. Runs in a thread.
 
-        Raises `Unavailable` if a chunk was damaged on the way or not wanted, and OSError if the disk fails.
+        Raises `Unavailable` if a chunk is damaged or was not requested, or OSError if the disk fails.
         """
         file, number = None, -1
         try:
             for chunk in chunks:
                 if not wire.is_whole(chunk):
-                    raise Unavailable("a chunk was damaged on its way", code="unavailable")
+                    raise Unavailable("a chunk was damaged in transit", code="unavailable")
                 if (
                     chunk.file >= len(partial.positions)
                     or chunk.offset != partial.positions[chunk.file]
                     or chunk.offset + len(chunk.data) > partial.offer.files[chunk.file].size_bytes
                 ):
-                    raise Unavailable("a chunk arrived that was not wanted", code="unavailable")
+                    raise Unavailable("received a chunk that was not requested", code="unavailable")
                 if chunk.file != number:
                     if file is not None:
                         file.close()
@@ -330,7 +327,7 @@ class SnapshotReceiver:
             return
         inbound = partial.inbound
         if isinstance(error, Unavailable):
-            # The chunks before it are written. The sender comes back for the rest.
+            # The earlier chunks were written, and the sender will reconnect to send the rest.
             partial.drop_chunks()
             if inbound is not None and inbound.has_sent_want:
                 inbound.break_off(error)
@@ -339,7 +336,7 @@ class SnapshotReceiver:
             self._failed(partial, error)
             return
         partial.waiting_bytes = sum(len(chunk.data) for chunk in partial.chunks)
-        self._write(partial)  # even if their stream is lost: then they need not be sent again
+        self._write(partial)  # even if the stream has closed, so that they need not be resent
         if inbound is None:
             return
         if not inbound.has_sent_want:
@@ -361,7 +358,7 @@ class SnapshotReceiver:
             self._worker.run(lambda: self._verify(partial), lambda bad, error: self._verified(partial, bad, error))
 
     def _verify(self, partial: _Partial) -> list[int]:
-        """Sync all files, and return the numbers of those that differ from the offer. Runs in a thread."""
+        """Sync all files, and return the indexes of those that do not match the offer. Runs in a thread."""
         files, bad = self._env.files, []
         for number, info in enumerate(partial.offer.files):
             with closing(self._open(partial, number)) as file:
@@ -379,12 +376,12 @@ class SnapshotReceiver:
             return
         if bad:
             names = [partial.offer.files[number].name for number in bad]
-            self._log.warning("a snapshot came damaged; fetching again", sender=partial.peer, files=names)
+            self._log.warning("refetching damaged snapshot files", sender=partial.peer, files=names)
             for number in bad:
                 partial.positions[number] = 0
             partial.state = _State.RECEIVING
             inbound = partial.inbound
-            if inbound is None:  # the stream was lost meanwhile; the sender comes back
+            if inbound is None:  # the stream has closed, so wait for the sender to reconnect
                 partial.countdown.start(self._kept_s, self._given_up, partial)
             else:
                 inbound.has_ended = False
@@ -398,7 +395,7 @@ class SnapshotReceiver:
         if partial.state is _State.OVER:
             return
         if error is None and found != partial.offer.checkpoint:
-            error = InternalError("the snapshot does not hold what was announced", code="state_damaged")
+            error = InternalError("the snapshot does not match its offer", code="state_damaged")
         if error is not None:
             self._failed(partial, error)
             return
@@ -412,9 +409,9 @@ class SnapshotReceiver:
         )
 
     def _install_ended(self, partial: _Partial, refusal: KvError | None) -> None:
-        assert partial.state in (_State.INSTALLING, _State.OVER), "an install ends once"
+        assert partial.state in (_State.INSTALLING, _State.OVER), "no install is in progress"
         if partial.state is _State.OVER:
-            return  # the receiver was stopped meanwhile
+            return  # the receiver has been stopped
         if refusal is not None and refusal.code == "unavailable" and partial.install_attempts < INSTALL_ATTEMPTS_MAX:
             partial.countdown.start(INSTALL_RETRY_S, self._request_install, partial)
             return
@@ -422,17 +419,17 @@ class SnapshotReceiver:
             self._installed = partial.offer.id
         self._end(partial, refusal)
 
-    # --- endings ------------------------------------------------------------------------------------------------------
+    # --- completion and cleanup ---------------------------------------------------------------------------------------
 
     def _failed(self, partial: _Partial, error: BaseException) -> None:
         if not isinstance(error, KvError):
             code = "storage_failed" if isinstance(error, OSError) else "state_damaged"
-            error = InternalError(f"the snapshot cannot be received here: {error}", code=code)
+            error = InternalError(f"could not receive the snapshot: {error}", code=code)
         self._log.error("a snapshot could not be received", sender=partial.peer, code=error.code, reason=str(error))
         self._end(partial, error)
 
     def _end(self, partial: _Partial, error: KvError | None) -> None:
-        """End the snapshot, and tell the sender the result. This is final."""
+        """Send the final result to the sender, and clean up."""
         inbound, partial.inbound = partial.inbound, None
         if inbound is not None:
             inbound.partial = None
@@ -440,7 +437,7 @@ class SnapshotReceiver:
         self._discard(partial, None)
 
     def _discard(self, partial: _Partial, error: KvError | None) -> None:
-        """Forget the snapshot. Remove its directory, and after an install the former state."""
+        """Close the transfer and remove its directory or, after an install, the previous state."""
         self._forget(partial, error)
         if self._is_stopped:
             return
@@ -448,7 +445,7 @@ class SnapshotReceiver:
 
         def removed(_: None, error: BaseException | None) -> None:
             if error is not None:
-                self._log.warning("leftovers stay until the next start", error=str(error))
+                self._log.warning("could not remove leftover files; will retry at the next start", error=str(error))
 
         self._worker.run(lambda: self._directory.remove_leftovers(leftovers), removed)
 
@@ -471,7 +468,7 @@ class _Inbound:
         self._receiver = receiver
         self.peer = peer
         self.partial: _Partial | None = None
-        self.has_sent_want = False  # a Want was sent on this stream
+        self.has_sent_want = False
         self.has_ended = False
         self._stream: Connection | None = None
 
@@ -492,11 +489,11 @@ class _Inbound:
         elif partial is not None and isinstance(message, End):
             self._receiver.end_received(partial)
         elif partial is not None or isinstance(message, (Want, Done)):
-            self.break_off(Refused(f"{type(message).__name__} is not expected here", code="malformed_frame"))
-        # Otherwise it was still on its way when this stream's snapshot ended.
+            self.break_off(Refused(f"unexpected {type(message).__name__} message", code="malformed_frame"))
+        # Ignore anything else: it was in flight when the transfer ended.
 
     def drained(self) -> None:
-        """Do nothing: the few short messages from here never fill the stream."""
+        """Do nothing, because the receiver's messages are too small to fill the queue."""
 
     def closed(self, error: KvError) -> None:
         self._stream = None
@@ -510,7 +507,7 @@ class _Inbound:
             self._stream.flush()
 
     def break_off(self, error: KvError) -> None:
-        """Close the stream with an error. The sender may come back."""
+        """Close the stream with an error. The sender may reconnect."""
         if self._stream is not None:
             self._stream.close(error, tell=True)
 

@@ -4,11 +4,11 @@ A node that can still apply entries keeps serving while it sends `SnapshotReques
 instead of consensus.
 
 Any voter can send the snapshot, because a state contains only committed entries. The repair therefore needs no leader
-and no majority. The snapshot must reach the first entry of this node's log, so that the log continues it.
+and no majority. The snapshot must include the first entry of this node's log, so that there is no gap between them.
 
-The log is only read, so term, vote and entries stay. The damaged files remain in place until their replacement is
-verified and durable, and are then kept for inspection. This follows "Protocol-Aware Recovery for Consensus-Based
-Storage" (Alagappan et al., 2018): repair from redundancy, and never forget what was promised.
+The log is opened read-only, which preserves the term, vote and entries. The damaged files remain in place until their
+replacement is verified and durable, and are then kept for inspection. This follows "Protocol-Aware Recovery for
+Consensus-Based Storage" (Alagappan et al., 2018): repair from redundancy, and never forget what was promised.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.shortage import is_io_error
 from kvstore.system.timing.countdown import Countdown
 
-# A third damaged state is no accident, and each kept copy takes as much space as the store.
+# A third failure suggests faulty hardware, and each quarantined copy takes as much space as the store.
 REPAIRS_MAX = 2
-# The time that a peer has to begin a snapshot before the next peer is asked. It doubles, because each request makes a
-# healthy node read all its data. The first value is also how often the peers are reminded of the alarm.
+# How long a peer has to start a snapshot before the next peer is asked. The timeout doubles, because each request makes
+# a healthy node read all its data. The minimum is also the interval at which the peers' alarms are renewed.
 TURN_MIN_S, TURN_MAX_S = 2.0, 32.0
 # The time that a sender has to reconnect, which allows six attempts. It is short because no other peer may send until
 # then, and a sender that has crashed never resumes.
 RECONNECT_S = 8.0
-# While a serving node waits for a snapshot, its log may grow to this size, so that it still continues that snapshot.
+# While a serving node waits for a snapshot, it retains up to this much log, to avoid a gap after the snapshot.
 RETAINED_LOG_BYTES = 1024**3
-# After a lasting I/O error, a node tries its own files again this often. That leaves time to ask three peers.
+# After a persistent I/O error, a node retries its own files at this interval, which leaves time to ask three peers.
 REOPEN_S = 10.0
 
 
 class SnapshotRequests:
-    """Asks the other voters in turn for a snapshot, and reminds all of them of the alarm."""
+    """Asks the other voters in turn for a snapshot, and keeps the alarm active on all of them."""
 
     def __init__(self, roster: Roster, transport: Transport, receiver: SnapshotReceiver) -> None:
         self._roster, self._transport, self._receiver = roster, transport, receiver
@@ -68,7 +68,7 @@ class SnapshotRequests:
         if wants_snapshot and peers and now >= self._turn_ends_at and not self._receiver.is_active:
             asked = self._asked = next((peer for peer in peers if peer > self._asked), peers[0])
             self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
-        for peer in peers:  # the others only raise an alarm, because no state reaches that index
+        for peer in peers:  # all but the target get an unreachable index, so they only raise an alarm
             request = messages.SnapshotRequest(0, min_index if peer == asked else messages.NUMBER_MAX - 1)
             self._transport.send(peer, messages.encode(request))
 
@@ -78,13 +78,13 @@ class SnapshotRequests:
         if has_other_sender or checkpoint.index < min_index:
             return Refused("this node cannot use this snapshot for its repair", code="snapshot_declined")
         if peer not in self._roster.voters:
-            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
+            return Refused(f"{peer} is not a known voter, so it cannot send a snapshot", code="not_voter")
         self._sender = peer
         return None
 
 
 class Repair:
-    """The repair of one node. `inspect(path)` verifies a checkpoint, as `StateMachine.inspect` does."""
+    """Repairs a node that cannot run consensus. `inspect(path)` behaves like `StateMachine.inspect`."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Repair:
         damage: str,
         failed_entry: int = 0,
     ) -> None:
-        """Raises OSError, and `StartupError` if the log is damaged too, or if the node must not repair itself."""
+        """Prepare the repair. Raises OSError, or `StartupError` if the log is damaged or repair is not possible."""
         self.damage, files = damage, env.files
         self._env, self._log, self._limited_log = env, log, RateLimitedLog(log, env.clock)
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", read_only=True)
@@ -106,11 +106,14 @@ class Repair:
         members, at = newest_configuration(*known)
         self._advice = damage_advice(data_dir)
         if self._first_index == 1:
-            self._advice = f"The log has every entry: stop this node, move {data_dir}/state away, and start it again"
+            self._advice = (
+                f"The log contains every entry: stop this node, move {data_dir}/state away, and start it again"
+            )
         elif not config.listen_address or (at != (0, 0) and len(members.members) == 1):
             self._advice = (
-                "This node has the only copy, and has discarded nothing: restore a backup. First keep the damaged "
-                f'directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in docs/operate/operations.md'
+                "This node has the only copy, so you need to restore a backup. Nothing was deleted; first preserve "
+                f'the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
+                "docs/operate/operations.md"
             )
         if failed_entry and self._first_index > 1:
             self._advice += (
@@ -140,12 +143,12 @@ class Repair:
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self, *, is_confirmed: bool) -> None:
-        """Return when the state is replaced, which takes as long as no healthy voter can be reached.
+        """Wait until a healthy voter has supplied a replacement state.
 
-        After an I/O error it returns earlier, so that the caller can try the files again. Unless the damage
-        `is_confirmed`, the peers are only notified.
+        If the damage is an I/O error, return early so that the caller can retry the files. If `is_confirmed` is false,
+        notify the peers without requesting a snapshot.
 
-        Raises OSError, `StartupError`, and `CancelledError` after `cancel`.
+        Raises OSError, `StartupError`, or `CancelledError` after `cancel`.
         """
         self._log.error("repairing the damaged state", reason=self.damage, is_confirmed=is_confirmed)
         timeout_s = math.inf if not is_io_error(self.damage) else REOPEN_S if is_confirmed else 0
@@ -193,7 +196,7 @@ class Repair:
         try:
             kept = self._directory.replace_damaged(path, self.damage)
         except OSError as error:
-            finish(Unavailable(f"the snapshot cannot be installed here: {error}", code="storage_failed"))
+            finish(Unavailable(f"could not install the snapshot: {error}", code="storage_failed"))
             self._end(error)
         else:
             self._log.warning("the state is repaired", sender=peer, index=checkpoint.index, damaged_files=kept)
@@ -219,7 +222,7 @@ class Repair:
         self._requests.reset_backoff()
 
     def peer_down(self, name: str) -> None:
-        """Do nothing, because `_ask` runs on a timer."""
+        """Do nothing, because `_send_requests` runs on a timer."""
 
     peer_drained = peer_down
 

@@ -1,17 +1,17 @@
-"""Sends one snapshot to one peer, until the peer says that it has installed it.
+"""Sends one snapshot to one peer, retrying until the peer reports a result.
 
-The states of an attempt, and what each waits for:
+Each state waits for an event:
 
-    opening     a stream to the peer
-    offered     the peer's Want
-    streaming   the next block from the disk, room in the stream, or the rate limit
-    ended       the peer's Done; or another Want, for files that arrived damaged
-    pausing     the time of the next attempt
+    OPENING       a stream to the peer
+    OFFERED       the peer's Want
+    STREAMING     the next block from disk, room in the send queue, or the rate limiter
+    ENDED         the peer's Done, or another Want for files that arrived damaged
+    BACKING_OFF   the next attempt
 
-If the stream is lost, or the peer is silent for too long, the attempt ends. The next attempt continues with the bytes
-that the peer still lacks. After `ATTEMPTS_MAX` attempts without progress, the sender gives up.
+An attempt ends if the stream closes or the peer times out, and the next one resumes where it left off. The sender gives
+up after `ATTEMPTS_MAX` attempts without progress.
 
-Memory: one block of `BLOCK_BYTES`, and the bytes that wait in the stream. These are kept below its low mark.
+To bound memory use, one block is read at a time, and only while the send queue is below its low-water mark.
 """
 
 from __future__ import annotations
@@ -29,20 +29,19 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
 
-# With pauses of 0.1, 0.2, 0.4 … 5 s, this is about 20 s without progress. In this time a peer can restart.
+# With a backoff of 0.1, 0.2, 0.4 … 5 s, this allows about 20 s without progress, which is enough for a restart.
 ATTEMPTS_MAX = 8
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 5.0
-# Each chunk's checksum detects damage on the way. If a file arrives damaged again and again, it is damaged on our disk.
+# Chunk checksums catch damage in transit, so a file that repeatedly fails verification is damaged on our disk.
 REFETCHES_MAX = 3
-# A living peer responds to an offer at once, unless it is still writing chunks from an earlier attempt.
+# A healthy peer replies to an offer immediately, unless it is still writing chunks from an earlier attempt.
 WANT_TIMEOUT_S = 60.0
 # The peer syncs, reads and checks every file, then installs them. At 50 MB/s, this is enough for 30 GB.
 DONE_TIMEOUT_S = 600.0
 
 
 class Pace:
-    """Limits the throughput of all snapshots together to `bytes_per_s`. So the disk, the network and the loop stay free
-    for requests."""
+    """Limits the combined throughput of all snapshots, to leave disk, network and CPU capacity for requests."""
 
     def __init__(self, env: Environment, bytes_per_s: int) -> None:
         assert bytes_per_s > 0
@@ -69,8 +68,7 @@ class _State(Enum):
 
 
 class Sending:
-    """One snapshot on its way to one peer. `finished(error)` is called once, when nothing reads the
-    checkpoint any more."""
+    """Sends a snapshot to a peer. `on_finished(error)` is called once, after the last read of the checkpoint."""
 
     def __init__(
         self,
@@ -93,7 +91,7 @@ class Sending:
         self._attempt: _Attempt | None = None
         self._countdown = Countdown(env.scheduler.call_later)
         self._positions: list[int] = []
-        self._next_file = 0  # all files before this one were sent whole
+        self._next_file = 0  # all earlier files have been sent in full
         self._reading = False
         self._attempts = 0
         self._refetches = 0
@@ -107,7 +105,7 @@ class Sending:
         self._transport.open_stream(self._peer, Purpose.SNAPSHOT, self._attempt)
 
     def cancel(self, error: KvError) -> None:
-        """Stop at once, with this error. `finished` may be called before this returns."""
+        """Abort the transfer with `error`. `on_finished` may be called before this returns."""
         if self._state is not _State.OVER:
             self._finish(error)
 
@@ -167,15 +165,15 @@ class Sending:
         if isinstance(message, Want) and self._state in (_State.OFFERED, _State.ENDED):
             self._want_received(message)
         elif isinstance(message, Done) and self._state is not _State.OPENING:
-            # The peer may refuse at any moment, because messages in both directions can cross.
+            # The peer may reject the snapshot at any point, because messages can cross in flight.
             self._finish(error_for(message.code, message.message) if message.code else None)
         else:
-            self._finish(InternalError(f"{self._peer} sent {type(message).__name__} at the wrong moment of a snapshot"))
+            self._finish(InternalError(f"{self._peer} sent an unexpected {type(message).__name__} snapshot message"))
 
     def _want_received(self, want: Want) -> None:
         sizes = [file.size_bytes for file in self._offer.files]
         if len(want.positions) != len(sizes) or any(at > size for at, size in zip(want.positions, sizes, strict=True)):
-            self._finish(InternalError(f"{self._peer} wants bytes that this snapshot does not have"))
+            self._finish(InternalError(f"{self._peer} requested offsets that do not match the snapshot"))
             return
         if self._state is _State.ENDED:
             self._refetches += 1
@@ -199,7 +197,7 @@ class Sending:
     # --- streaming ----------------------------------------------------------------------------------------------------
 
     def _send_next(self) -> None:
-        """Send the next block, if it is time for it."""
+        """Send the next block, if the send queue and the rate limit allow it."""
         if self._state is not _State.STREAMING or self._reading or self._countdown.runs:
             return
         assert self._attempt is not None
@@ -215,7 +213,7 @@ class Sending:
             self._enter(_State.ENDED, DONE_TIMEOUT_S)
             self._send(End())
             return
-        # The pace counts this block now, so all snapshots wait for it together.
+        # Charge the limiter before reading, so that concurrent snapshots see this block too.
         self._pace.sent(sum(size for _, _, size in blocks))
         self._reading = True
         attempt = self._attempt
@@ -226,7 +224,7 @@ class Sending:
     drained = _send_next
 
     def _next_blocks(self) -> list[tuple[int, int, int]]:
-        """Return the next blocks as (file, offset, size), together at most `BLOCK_BYTES`, and count them as sent."""
+        """Return the next (file, offset, size) ranges, up to `BLOCK_BYTES` in total, and mark them as sent."""
         blocks, room = [], BLOCK_BYTES
         files = self._offer.files
         while room > 0 and self._next_file < len(files):
@@ -251,7 +249,7 @@ class Sending:
                     wanted = min(CHUNK_BYTES, at + size - offset)
                     data = file.read_at(offset, wanted)
                     if len(data) != wanted:
-                        raise OSError(f"{self._path}/{name} is shorter than it was")
+                        raise OSError(f"{self._path}/{name} has been truncated")
                     bodies.append(wire.encode_chunk(number, offset, data))
         return bodies
 
@@ -270,7 +268,7 @@ class Sending:
         connection = attempt.connection
         assert connection is not None
         for body in bodies:
-            # A block is read only when the stream has room for far more, and nothing else is sent on it.
+            # The queue cannot be full: it had ample room before the read, and nothing else uses this stream.
             sent = connection.send(body)
             assert sent or not connection.is_open
         connection.flush()
@@ -278,7 +276,7 @@ class Sending:
 
 
 class _Attempt:
-    """The `StreamHandler` of one attempt. It keeps late messages of an earlier attempt away from the current one."""
+    """The `StreamHandler` for one attempt, which keeps late events from reaching the next attempt."""
 
     def __init__(self, sending: Sending) -> None:
         self._sending: Sending | None = sending

@@ -1,10 +1,9 @@
-"""Takes, sends and receives snapshots. This is the only part of `snapshot/` that a node uses.
+"""Coordinates taking, sending and receiving snapshots.
 
-If a peer needs entries older than our log, it gets a copy of the state. A thread writes this checkpoint of the state
-machine while the node goes on. The files are sent over a connection of their own. All peers that ask while a checkpoint
-is still being written share it.
+A peer that needs compacted entries receives a checkpoint of the state machine instead. The checkpoint is written in a
+thread and sent over a dedicated connection. Peers that need one while it is still being written share it.
 
-The node decides which peer needs a snapshot, which peer may send one, and how an installed one changes the log.
+The node decides which peers need a snapshot, which may send one, and how an install affects the log.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from kvstore.system.timing.throttle import Throttle
 
 __all__ = ["SnapshotHandler", "Snapshots", "StateDirectory"]
 
-# Half of the throughput of a gigabit link or a modest disk, so that requests have the other half.
+# Half the throughput of a gigabit link or a modest disk, which leaves the other half for requests.
 BYTES_PER_S = 64 * 1024 * 1024
 
 T = TypeVar("T")
@@ -36,7 +35,7 @@ Done = Callable[[KvError | None, Checkpoint | None], None]
 
 
 class _Copy(Struct, eq=False):
-    """A checkpoint on disk, and the peers that get it. It is removed after the last of them has finished."""
+    """A checkpoint on disk, which is removed once the last of its recipients has finished."""
 
     path: str
     offer: Offer | None = None  # None while it is being written
@@ -44,7 +43,7 @@ class _Copy(Struct, eq=False):
 
 
 class _Recipient(Struct, eq=False):
-    """A peer that gets a snapshot."""
+    """A peer that a snapshot is being sent to."""
 
     done: Done
     copy: _Copy
@@ -52,7 +51,7 @@ class _Recipient(Struct, eq=False):
 
 
 class Snapshots:
-    """All snapshots of one node. Call its methods on the event loop."""
+    """Manages a node's snapshots. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -74,7 +73,7 @@ class Snapshots:
         self._worker = Worker(env)
         self._recipients: dict[str, _Recipient] = {}
         self._new_copy: _Copy | None = None
-        self._unfinished = 0  # includes cancelled ones whose last read still runs in a thread
+        self._unfinished = 0  # includes cancelled senders whose last read is still running
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
@@ -84,11 +83,11 @@ class Snapshots:
     def send(self, peer: str, done: Done) -> None:
         """Take a checkpoint and send it to `peer`.
 
-        Later `done(error, checkpoint)` is called once on the loop: with an error, or with the installed checkpoint. It
-        is not called after `stop`. Codes: the peer's own if it refused; `closed` after `cancel`; `storage_failed`;
-        `unavailable` or `timeout` if many attempts failed to reach the peer.
+        Unless `stop` is called first, `done(error, checkpoint)` is called once on the loop, with either an error or the
+        installed checkpoint. The error is the peer's own rejection, `closed` after `cancel`, `storage_failed`, or
+        `unavailable` or `timeout` if the peer stays unreachable.
         """
-        assert peer not in self._recipients, f"a snapshot is on its way to {peer} already"
+        assert peer not in self._recipients, f"a snapshot is already being sent to {peer}"
         assert not self._is_stopped
         copy = self._new_copy
         if copy is None:
@@ -135,17 +134,17 @@ class Snapshots:
         return bool(self._recipients) or self._worker.is_busy or self.receiver.is_active
 
     def offer_to(self, peer: str) -> Offer | None:
-        """Return the snapshot that is on its way to a peer; None if there is none, or it is still being written."""
+        """Return the offer being sent to a peer, or None if there is none yet."""
         recipient = self._recipients.get(peer)
         return None if recipient is None else recipient.copy.offer
 
     @property
     def receiving_bytes(self) -> tuple[int, int]:
-        """(received, total) of the snapshot that is arriving here; zeroes if there is none."""
+        """The (received, total) bytes of the incoming snapshot, or (0, 0)."""
         return self.receiver.progress
 
     def statistics(self) -> dict[str, int]:
-        """Return numbers for operators, by name."""
+        """Return the snapshot metrics, by name."""
         received_bytes, total_bytes = self.receiving_bytes
         return {
             "snapshots_sent_total": self._sent_count,
@@ -156,7 +155,7 @@ class Snapshots:
         }
 
     def cancel(self, peer: str) -> None:
-        """Stop sending to a peer, if it is getting a snapshot. Then its `done` is called with the code `closed`."""
+        """Cancel any transfer to `peer`. Its `done` callback receives the error code `closed`."""
         recipient = self._recipients.pop(peer, None)
         if recipient is None:
             return
@@ -172,7 +171,7 @@ class Snapshots:
             self.cancel(peer)
 
     def stop(self) -> None:
-        """Stop sending and receiving. No `done` is called any more. Threads may still be working: see `finish`."""
+        """Stop all transfers without calling their callbacks. Use `finish` to wait for running threads."""
         self._is_stopped = True
         self.cancel_all()
         self.receiver.stop()
@@ -186,7 +185,7 @@ class Snapshots:
         await self._worker.finish()
         await self.receiver.finish()
 
-    # --- taking -------------------------------------------------------------------------------------------------------
+    # --- taking checkpoints -------------------------------------------------------------------------------------------
 
     def _take(self, copy: _Copy) -> None:
         snapshot_id = f"{self._env.rng.getrandbits(64):016x}"
@@ -225,7 +224,7 @@ class Snapshots:
         )
         recipient.sending.start()
 
-    # --- done ---------------------------------------------------------------------------------------------------------
+    # --- completion and cleanup ---------------------------------------------------------------------------------------
 
     def _sent(self, peer: str, recipient: _Recipient, error: KvError | None) -> None:
         self._unfinished -= 1
@@ -254,13 +253,15 @@ class Snapshots:
         if not copy.peers and copy.offer is not None:
             self._remove(copy)
         elif not copy.peers and self._new_copy is copy:
-            self._new_copy = None  # nobody needs it now; the next peer gets a newer one
+            self._new_copy = None  # unused, so let the next peer get a fresh one
 
     def _remove(self, copy: _Copy) -> None:
         def removed(_: None, error: BaseException | None) -> None:
             self._directory.release(copy.path)
             if error is not None:
-                self._log.warning("a sent checkpoint stays until the next start", path=copy.path, error=str(error))
+                self._log.warning(
+                    "could not remove a checkpoint; will retry at the next start", path=copy.path, error=str(error)
+                )
 
         self._worker.run(lambda: self._env.files.remove_tree(copy.path), removed)
 

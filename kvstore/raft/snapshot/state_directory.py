@@ -1,15 +1,14 @@
-"""The directory `DATA/state`, and which of its directories holds the current state.
+"""Manages `DATA/state`, and tracks which of its subdirectories is the current state.
 
     CURRENT         the name of the current state, with a checksum; replaced atomically and durably
-    state-N         a state: the current one, or one that is being received
+    state-N         the current state, or one that is being received
     checkpoint-N    a copy that is being sent to a peer
-    repair          where a replacement arrives while the state cannot be opened
-    damaged-N       the files of a state that was replaced. They keep the alarm on until an operator deletes them
-    damaged-files   a note about another file that was damaged and rewritten, with the same effect
+    repair          receives a replacement while the state cannot be opened
+    damaged-N       a quarantined state, which keeps the alarm active until an operator deletes it
+    damaged-files   a record that another damaged file was rewritten, which also keeps the alarm active
 
-The pointer `CURRENT` is needed because a directory cannot be renamed over another that is not empty. A directory that
-is neither named by `CURRENT` nor in use is a leftover of a crash, and the next start removes it. So a received snapshot
-counts only when `switch` has returned.
+The `CURRENT` pointer is needed because a rename cannot replace a non-empty directory. Directories that are neither
+current nor quarantined are removed at startup, so a received snapshot takes effect only when `switch` returns.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
 _FIRST = "state-0"
 _STATE = re.compile(r"state-\d{1,15}")
-# All that exists of a state whose creation was interrupted.
+# The only files in a state whose creation was interrupted.
 _WITHOUT_DATA = re.compile(r"LOCK|LOG.*|IDENTITY|MANIFEST-0*1|rocksdict-config\.json|.*tmp")
 _NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
 class StateDirectory:
-    """Gives out paths for states and checkpoints. Call it on the loop; only `remove_leftovers` may run in a thread."""
+    """Allocates paths for states and checkpoints. Only `remove_leftovers` may be called outside the event loop."""
 
     def __init__(self, files: Files, directory: str) -> None:
         self._files = files
@@ -44,9 +43,9 @@ class StateDirectory:
         self.has_quarantine = False  # as of the last call of `quarantined`
 
     def current(self) -> str:
-        """Return the path of the current state. If there is no pointer yet, make it durably.
+        """Return the path of the current state, durably creating the pointer if necessary.
 
-        The state machine makes the directory itself. Raises `StartupError(state_damaged)`, OSError.
+        The state machine creates the directory itself. Raises `StartupError(state_damaged)` or OSError.
         """
         if not self._current:
             files, directory = self._files, self._directory
@@ -59,47 +58,47 @@ class StateDirectory:
         return f"{self._directory}/{self._current}"
 
     def peek(self) -> str:
-        """Like `current`, but write nothing."""
+        """Return the path of the current state without writing anything."""
         return f"{self._directory}/{self._read_pointer()}"
 
     def found(self) -> str:
-        """Like `peek`, but return "" if the state has not been created yet."""
+        """Return the path of the current state, or "" if it has not been created yet."""
         path = self.peek()
         return "" if all(map(_WITHOUT_DATA.fullmatch, self._files.list_dir(path))) else path
 
     def pointer(self) -> tuple[str, bytes]:
-        """Return the path of the pointer, and what it must contain."""
+        """Return the pointer file's path and expected contents."""
         return f"{self._directory}/{_POINTER}", _encode(self._current)
 
     def _read_pointer(self) -> str:
-        """Return the name in the pointer, or the first name if there is no pointer. Raises
-        `StartupError(state_damaged)`."""
+        """Return the current state's name, which defaults to the initial one. Raises `StartupError(state_damaged)`."""
         files, directory = self._files, self._directory
         pointer = f"{directory}/{_POINTER}"
         name = _FIRST
         if files.exists(pointer):
-            # The log will rely on this state, so its name must be durable. An earlier process may have renamed the
-            # pointer and died before it synced the directory. Then a power loss would bring back the old name.
+            # The previous process may have crashed after renaming the pointer but before syncing the directory. Sync it
+            # before the log relies on this state, or a power loss could bring back the old pointer.
             files.sync_dir(directory)
             name = _decode(pointer, files.read(pointer))
         others = [other for other in files.list_dir(directory) if _STATE.fullmatch(other) and other != name]
         if others and not files.exists(f"{directory}/{name}"):
             raise StartupError(
-                f"{pointer} names {name}, but there is only {', '.join(others)}. If {name} was moved, put it back",
+                f"{pointer} points to {name}, but the directory only contains {', '.join(others)}. If {name} was "
+                "moved, put it back",
                 code="state_damaged",
             )
         return name
 
     def new(self) -> str:
-        """Return a new path for a checkpoint that arrives. It does not exist yet, and is never given out twice."""
+        """Reserve a unique path for an incoming snapshot, without creating it."""
         return self._fresh("state")
 
     def new_checkpoint(self) -> str:
-        """Return a new path for a copy to be sent. It is on the same file system, so files can be linked."""
+        """Reserve a path for an outgoing checkpoint, on the same file system so that files can be hard-linked."""
         return self._fresh("checkpoint")
 
     def release(self, path: str) -> None:
-        """Note that a path from `new` or `new_checkpoint` is no longer in use. Anything there is a leftover now."""
+        """Release a reserved path, so that its contents can be removed."""
         if path != self._retained:
             self._in_use.discard(path)
 
@@ -109,16 +108,16 @@ class StateDirectory:
         self._retained = path
 
     def switch(self, path: str) -> None:
-        """Make a path from `new` the current state, durably. Everything in it must be synced already.
+        """Durably switch to the state in `path`, whose contents must already be synced.
 
-        The state that was current before is a leftover now. If this raises OSError, the node must not go on: the disk
-        may hold either name.
+        The previous state becomes a leftover. If this raises OSError, the node must stop, because the pointer on disk
+        may refer to either state.
         """
         directory, _, name = path.rpartition("/")
         assert directory == self._directory
-        assert _STATE.fullmatch(name), f"{path} did not come from new()"
+        assert _STATE.fullmatch(name), f"{path} is not a state path"
         self._files.sync_dir(directory)
-        # If this fails, the disk may name either state. Then both stay until the next start reads the name.
+        # If the write fails, keep both states until the next startup reads the pointer.
         self.retain(path)
         self._point_to(name)
         self._retained = ""
@@ -142,7 +141,7 @@ class StateDirectory:
                 self._files.remove(path)
 
     def sweep(self) -> None:
-        """Remove everything that a crash left behind. Call it at the start, before any path is in use."""
+        """Remove everything that a crash left behind. Call this at startup, before any path is reserved."""
         self.remove_leftovers(self.leftovers())
 
     def record_rewrite(self, damage: str) -> None:
@@ -159,7 +158,7 @@ class StateDirectory:
         return [f"{self._directory}/{name}" for name in names]
 
     def completed_repairs(self) -> int:
-        """Return how many of the kept states were replaced. A crash during a repair may leave a further folder."""
+        """Return the number of quarantined states, excluding any left by an interrupted repair."""
         return sum(self._files.exists(f"{path}/{_MARKER}") for path in self.quarantined())
 
     def for_repair(self) -> StateDirectory:
@@ -170,7 +169,7 @@ class StateDirectory:
         return receiving
 
     def replace_damaged(self, path: str, damage: str) -> str:
-        """Make the synced checkpoint in `path` the state, and return where the damaged files are now. Raises OSError.
+        """Switch to the synced checkpoint in `path`, and return the damaged files' quarantine path. Raises OSError.
 
         The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
@@ -210,7 +209,7 @@ def _decode(pointer: str, content: bytes) -> str:
     name = content.decode("ascii", "replace").partition(" ")[0]
     if not _STATE.fullmatch(name) or content != _encode(name):
         raise StartupError(
-            f"{pointer} is damaged, so it is not known which directory beside it holds the state",
+            f"{pointer} is damaged, so the current state directory cannot be determined",
             code="state_damaged",
         )
     return name

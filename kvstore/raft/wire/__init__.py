@@ -1,3 +1,3 @@
-"""Connections between nodes. Begin with `transport.py`; `connection.py` implements framing and the handshake, and
+"""Connections between nodes. Start with `transport.py`; `connection.py` implements framing and the handshake, and
 `messages.py` defines the Raft messages.
 """

@@ -1,25 +1,22 @@
-"""One connection between two nodes: frames, handshake, keepalives, limits. Does not look into the bodies.
+"""A connection between two nodes: framing, handshake, keepalives and flow control. Message bodies are opaque.
 
-A frame is a 4-byte big-endian body length, a kind byte, and the body. The node that dialled speaks first:
+A frame consists of a 4-byte big-endian body length, a kind byte, and the body. The dialler sends first:
 
-    dialler  -> HELLO    magic, protocol version; its identity, the name of the node it wants, and the purpose
-    acceptor -> WELCOME  the same about itself; or REFUSE with an error code and a message, and then it closes
-    then       BODY      any bytes; on a MESSAGES connection only the dialler sends bodies
-               ALIVE     from either side, if it sent nothing else since the last tick
+    dialler  -> HELLO    magic, protocol version, its identity, the name of the node it expects, and the purpose
+    acceptor -> WELCOME  the same fields; or REFUSE with an error code and a message, after which it closes
+    then        BODY     arbitrary bytes; on a MESSAGES connection, only the dialler sends them
+                ALIVE    from either side, if it has sent nothing else since the last tick
 
-The magic, the version and REFUSE never change. So two versions can always tell each other what is wrong.
+The layout of the magic, the version and REFUSE never changes, so incompatible versions can still report errors.
 
-Rules:
+- Until the handshake completes, which must happen within 5 ticks, frames are limited to 4 KiB.
+- An oversized, unknown or undecodable frame closes the connection without raising.
+- Timeouts are counted in one-second calls to `tick` rather than read from a clock. A process that was suspended sees
+  one late tick, and so does not mistake its own pause for the peer's silence.
+- The send queue is limited to `queue_bytes_max`, and each `flush` sends it in one write.
+- The owner is called only from the event loop, and never re-entrantly.
 
-- Before the handshake, at most 4 KiB are read, and the handshake must be complete within 5 ticks.
-- A frame over the limit, of an unknown kind, or with a body that does not decode closes this connection. It
-  raises nothing.
-- Time is counted in ticks of one second, not read from a clock. The owner calls `tick`. If a process was stopped for
-  a minute, it sees one late tick, and does not take its own absence for the peer's silence.
-- The owner's `queue_bytes_max` limits the queue. Each `flush` sends the queue in one write.
-- The owner is called only from the event loop, never inside one of its own calls.
-
-`transport.py` dials, reconnects, and decides which nodes may connect.
+`transport.py` handles dialling, reconnection and access control.
 """
 
 from __future__ import annotations
@@ -38,17 +35,17 @@ from kvstore.raft.model.members import Admission
 
 PROTOCOL_VERSION = 2
 MAGIC = b"kvpeer"
-# The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/membership/bootstrap.py`).
+# The prefix of `Identity.cluster_id` while a node is bootstrapping (see `raft/membership/bootstrap.py`).
 NOT_BOOTSTRAPPED = "unborn-"
 
-# An append has 2 MiB, and one more entry of up to 1.6 MiB. This is well above that.
+# Well above the largest append, which is 2 MiB plus one entry of up to 1.6 MiB.
 FRAME_BYTES_MAX = 8 * 1024 * 1024
-# For names, ids and addresses, and for a chain of admissions.
+# Enough for names, ids, addresses and a chain of admissions.
 HANDSHAKE_BYTES_MAX = 4 * 1024
 HANDSHAKE_TICKS_MAX = 5
-# A living peer is heard every second. A busy loop may lose three keepalives before the peer counts as gone.
+# A healthy peer sends something every second. A busy one may miss three keepalives before it is considered dead.
 SILENT_TICKS_MAX = 4
-# The peer sends keepalives, but reads nothing of what it is sent. Its queue would hold memory for nothing.
+# Disconnect a peer that sends keepalives but never reads, because its queue would tie up memory.
 STUCK_TICKS_MAX = 10
 TICK_S = 1.0
 
@@ -70,7 +67,7 @@ _ALIVE_FRAME = _HEADER.pack(0, _ALIVE)
 
 
 class Purpose(IntEnum):
-    """The use of a connection. Each purpose has its own connection, so a snapshot does not delay heartbeats."""
+    """What a connection is used for. Each purpose has its own connection, so snapshots do not delay heartbeats."""
 
     MESSAGES = 0
     SNAPSHOT = 1
@@ -78,17 +75,14 @@ class Purpose(IntEnum):
 
 
 class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The identity that a node reports to others.
+    """The identity that a node presents in its handshake.
 
-    - `cluster_id`: the cluster that the node belongs to. `name`: its name there. `node_id`: the random id of its data
-      directory.
-    - `peer_address`, `client_address`: where nodes and clients reach it. A node whose log is behind needs this to
-      respond to members that it does not know yet.
-    - `member_at`: the place (term, index) in the log since which it is a member under this name and id. (0, 0) if its
-      own log and state do not say so.
-    - `version`: the version that its state machine understands.
-    - `founders`: the node ids from which its cluster was bootstrapped. Empty if this node was not an initial member.
-    - `key`, `signature`, `admissions`: its public key, and its proofs (`proofs.py`).
+    - `node_id`: the random id of its data directory.
+    - `peer_address`, `client_address`: its addresses, which let a lagging node reply to members it does not know yet.
+    - `member_at`: a (term, index) at which it is a member under this name and id, or (0, 0) if it has no such record.
+    - `version`: the highest version that its state machine supports.
+    - `founders`: the node ids of the initial members, if it was one of them.
+    - `key`, `signature`, `admissions`: its public key and proofs (see `proofs.py`).
     """
 
     cluster_id: str
@@ -105,7 +99,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The handshake of either side. `to` is the name of the node that the dialler wants. Add new fields at the end."""
+    """Either side's handshake. `to` is the intended recipient's name. Add new fields at the end."""
 
     identity: Identity
     to: str
@@ -125,39 +119,42 @@ _refusal_decoder = msgspec.msgpack.Decoder(_Refusal)
 
 def refusal_frame(code: str, message: str) -> bytes:
     """Return a REFUSE frame. Nodes of every version understand it."""
-    # Cut the message, so that the frame always fits into a handshake.
+    # Truncate the message to fit the handshake size limit.
     body = _encoder.encode(_Refusal(code, message[:1024]))
     return _HEADER.pack(len(body), _Kind.REFUSE) + body
 
 
 class Owner(Protocol):
-    """The user of a connection, which decides about it. These methods are called on the event loop."""
+    """The callbacks of a connection, all of which run on the event loop."""
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
-        """Return None if the other side is welcome, otherwise (error code, message)."""
+        """Return None to accept the peer, or (error code, message) to reject it."""
 
     def opened(self, connection: Connection) -> None:
-        """The handshake is complete on both sides. Set `connection.receive` before you return."""
+        """Handle a completed handshake. Must set `connection.receive` before returning."""
 
     def drained(self, connection: Connection) -> None:
-        """The queue is below its low mark again, after `send` had returned False or the queue had been
-        above the mark."""
+        """Handle the send queue falling below its low-water mark."""
 
     def closed(self, connection: Connection, error: KvError) -> None:
-        """The connection is gone, for any reason. This is called once, even if the connection never opened."""
+        """Handle the end of the connection. Called exactly once, even if it never opened."""
 
 
 def _nobody_listens(peer: str, body: bytes) -> None:
-    raise AssertionError(f"the owner of the connection with {peer} set no receiver ({len(body)} bytes arrived)")
+    raise AssertionError(f"received {len(body)} bytes from {peer}, but no receiver is set")
 
 
 class Connection(asyncio.Protocol):
-    """See the module's docstring.
+    """A framed connection to a peer.
 
-    - `peer`: the other side's name. `peer_identity`: its identity, once `was_open`.
-    - `certified_names`: the nodes that the other side may be, by its certificate. None without TLS.
-    - `introduced`: the identity that this side has sent. `was_refused`: the other side has sent REFUSE.
-    - `receive(peer, body)`: gets every body; set by the owner.
+    `dial` is the peer's name and the purpose for an outgoing connection, or None for an incoming one.
+    `identity_for(peer)` returns the identity to present in the handshake.
+
+    - `peer`, `peer_identity`: the peer's name, and its identity once the handshake is complete.
+    - `certified_names`: the node names in the peer's certificate, or None without TLS.
+    - `sent_identity`: the identity that this side presented.
+    - `was_refused`: whether the peer sent REFUSE.
+    - `receive(peer, body)`: the callback for incoming bodies, set by the owner.
     """
 
     __slots__ = (
@@ -166,12 +163,12 @@ class Connection(asyncio.Protocol):
         "_error",
         "_frame_bytes_max",
         "_handshake_ticks",
-        "_heard",
-        "_introduce",
+        "_has_received",
+        "_identity_for",
         "_is_closed",
         "_is_reading",
-        "_low_mark_bytes",
-        "_need_bytes",
+        "_low_water_bytes",
+        "_needed_bytes",
         "_owner",
         "_queue_bytes_max",
         "_queued",
@@ -179,12 +176,12 @@ class Connection(asyncio.Protocol):
         "_silent_ticks",
         "_stream",
         "_stuck_ticks",
-        "_taken_bytes",
+        "_drained_bytes",
         "_written_bytes",
-        "_wrote",
+        "_has_sent",
         "certified_names",
         "dialled",
-        "introduced",
+        "sent_identity",
         "is_open",
         "peer",
         "peer_identity",
@@ -203,9 +200,7 @@ class Connection(asyncio.Protocol):
         frame_bytes_max: int = FRAME_BYTES_MAX,
         dial: tuple[str, Purpose] | None = None,
     ) -> None:
-        """`dial` is the name of the node to call, and the purpose. It is None for a connection that was accepted.
-        `introduce(peer)` returns our identity for the handshake with this node."""
-        # With this size, `send` refuses only when more than half of the queue is used. That is above the low mark, so
+        # This ensures that `send` fails only when the queue is over half full. That is above the low-water mark, so
         # `drained` always follows.
         assert queue_bytes_max >= 2 * (frame_bytes_max + _HEADER_BYTES)
         self._owner = owner
@@ -221,39 +216,39 @@ class Connection(asyncio.Protocol):
         self._error: KvError | None = None
         self._is_closed = False
         self._is_reading = True
-        # in: parts of frames that are not complete yet
+        # Incoming data that has not been delivered yet.
         self._frame_bytes_max = frame_bytes_max
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
         self._need_bytes = _HEADER_BYTES
-        # out: frames that wait for `flush`; after it, they wait inside the stream
+        # Outgoing frames, which `flush` moves to the stream's write buffer.
         self._queue_bytes_max = queue_bytes_max
         self._low_mark_bytes = queue_bytes_max // 4
         self._queued: list[bytes] = []
         self._queued_bytes = 0
         self._written_bytes = 0
-        # what happened since the last tick
+        # Activity since the last tick.
         self._heard = self._wrote = False
         self._handshake_ticks = self._silent_ticks = self._stuck_ticks = 0
         self._taken_bytes = 0
 
     @property
     def source(self) -> str:
-        """The `host:port` of the other side; empty if it is not known."""
+        """The remote `host:port`, or "" if unknown."""
         address = self._stream.get_extra_info("peername") if self._stream is not None else None
         return f"{address[0]}:{address[1]}" if address else ""
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, body: bytes) -> bool:
-        """Queue one body for the next `flush`. Return False if the connection is not open or has no room.
+        """Queue a body for the next `flush`, or return False if the connection is not open or its queue is full.
 
-        Then nothing was queued. If there was no room, `drained` is called when there is room again.
+        If the queue was full, `drained` is called once it has room again.
         """
         if not self.is_open:
             return False
         size = len(body)
-        assert size <= self._frame_bytes_max, f"a body of {size} bytes is over the cap of {self._frame_bytes_max}"
+        assert size <= self._frame_bytes_max, f"body of {size} bytes exceeds the limit of {self._frame_bytes_max}"
         if self.waiting_bytes + size + _HEADER_BYTES > self._queue_bytes_max:
             self.flush()
             return False
@@ -263,17 +258,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def waiting_bytes(self) -> int:
-        """The number of bytes that were sent and have not left this process yet."""
+        """The number of outgoing bytes still buffered in this process."""
         stream = self._stream
         return self._queued_bytes + (stream.get_write_buffer_size() if stream is not None else 0)
 
     @property
     def has_room(self) -> bool:
-        """False above the low mark. Before sending much, check this and wait for `drained` if it is False."""
+        """Whether the queue is at or below its low-water mark. If not, bulk senders should wait for `drained`."""
         return self.waiting_bytes <= self._low_mark_bytes
 
     def flush(self) -> None:
-        """Give the whole queue to the stream, in one write."""
+        """Pass all queued frames to the stream in one write."""
         if self._queued and self._stream is not None:
             queued, self._queued = self._queued, []
             self._written_bytes += self._queued_bytes
@@ -289,7 +284,7 @@ class Connection(asyncio.Protocol):
     # --- closing ------------------------------------------------------------------------------------------------------
 
     def close(self, error: KvError | None = None, *, tell: bool = False) -> None:
-        """Close after the queue was sent. With `tell`, first send the error's code and message to the other side."""
+        """Flush the queue and close. With `notify_peer`, send the error to the peer first."""
         if self._is_closed:
             return
         error = error or Unavailable("closed by this node", code="closed")
@@ -301,7 +296,7 @@ class Connection(asyncio.Protocol):
             self._stream.close()
 
     def abort(self, error: KvError) -> None:
-        """Close at once. The queue is lost."""
+        """Close immediately, discarding the queue."""
         if not self._is_closed:
             self._end(error)
             if self._stream is not None:
@@ -315,7 +310,7 @@ class Connection(asyncio.Protocol):
         self._queued.clear()
         self._queued_bytes = 0
 
-    # --- asyncio calls these ------------------------------------------------------------------------------------------
+    # --- asyncio callbacks --------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._stream = cast(asyncio.Transport, transport)
@@ -366,23 +361,23 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_closed:
             lost = Unavailable(f"the connection was lost: {exc or 'closed by the other side'}", code="closed")
-            self._end(exc if isinstance(exc, KvError) else lost)  # TLS says what is wrong
+            self._end(exc if isinstance(exc, KvError) else lost)  # the TLS layer gives a more specific error
         assert self._error is not None
         self._owner.closed(self, self._error)
 
     def pause_writing(self) -> None:
-        """Do nothing: `send` and `has_room` look at the sizes. But asyncio needs this to call `resume_writing`."""
+        """Do nothing, because `send` and `has_room` check the buffer size directly."""
 
     def resume_writing(self) -> None:
         if self.is_open:
             self._owner.drained(self)
 
-    # --- reading at the receiver's pace -------------------------------------------------------------------------------
+    # --- read flow control --------------------------------------------------------------------------------------------
 
     def pause_reading(self) -> None:
-        """Deliver no further body until `resume_reading`. `receive` may call this.
+        """Stop delivering bodies until `resume_reading`. May be called from `receive`.
 
-        At most the bytes of one read wait here. The others wait at the sender.
+        At most one read's worth of data is buffered here; the rest backs up to the sender.
         """
         if self._is_reading and not self._is_closed:
             self._is_reading = False
@@ -390,7 +385,7 @@ class Connection(asyncio.Protocol):
             self._stream.pause_reading()
 
     def resume_reading(self) -> None:
-        """Deliver the waiting bodies at once, and read on. `receive` must not call this."""
+        """Deliver any buffered bodies, and resume reading. Must not be called from `receive`."""
         if self._is_reading or self._is_closed:
             return
         self._is_reading = True
@@ -412,24 +407,24 @@ class Connection(asyncio.Protocol):
             refusal = self._decode(_refusal_decoder, body)
             if refusal is not None:
                 self.was_refused = True
-                # Counters are kept by code, so a stranger must not be able to invent new codes.
+                # Counters are keyed by code, so an attacker must not be able to invent new codes.
                 self._end(error_for(refusal.code if refusal.code in CODES else "invalid_request", refusal.message))
                 assert self._stream is not None
                 self._stream.close()
         elif kind == (_Kind.WELCOME if self.dialled else _Kind.HELLO) and not self.is_open:
             self._shake_hands(body)
         else:
-            self._malformed(f"a frame of kind {kind} is not expected here", "malformed_frame")
+            self._malformed(f"unexpected frame of kind {kind}", "malformed_frame")
 
     def _shake_hands(self, body: bytes) -> None:
         if len(body) < _PREFIX.size or not body.startswith(MAGIC):
-            self._malformed("this is not the handshake of a kvstore node", "malformed_frame")
+            self._malformed("not a kvstore peer handshake", "malformed_frame")
             return
         version = _PREFIX.unpack_from(body)[1]
         if version != PROTOCOL_VERSION:
             self.close(
                 Refused(
-                    f"nodes with peer protocols {version} and {PROTOCOL_VERSION} met: run one version on all nodes",
+                    f"incompatible peer protocols {version} and {PROTOCOL_VERSION}: run the same version on all nodes",
                     code="version_mismatch",
                 ),
                 tell=True,
@@ -441,7 +436,7 @@ class Connection(asyncio.Protocol):
         refusal = self._owner.judge(self, hello)
         if refusal is not None:
             self.close(error_for(*refusal), tell=True)
-        if self._is_closed:  # the owner may also have closed it during `judge`
+        if self._is_closed:  # the owner may also have closed it in `check_peer`
             return
         self.peer, self.peer_identity = hello.identity.name, hello.identity
         if not self.dialled:
@@ -454,41 +449,40 @@ class Connection(asyncio.Protocol):
         try:
             return decoder.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            self._malformed(f"a handshake cannot be decoded: {error}", "malformed_frame")
+            self._malformed(f"could not decode the handshake: {error}", "malformed_frame")
             return None
 
     def _malformed(self, message: str, code: str) -> None:
         self.close(Refused(message, code=code), tell=True)
 
-    # --- time ---------------------------------------------------------------------------------------------------------
+    # --- timeouts -----------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Close the connection if the other side is silent or stuck. Otherwise send a keepalive if nothing
-        else was sent.
+        """Close the connection if the peer is silent or not reading, and send a keepalive if idle.
 
-        The owner must call this every `TICK_S`, even while the connection is being dialled.
+        The owner must call this every `TICK_S`, even while dialling.
         """
         if self._is_closed or self._stream is None:
-            return  # the dial has a timeout of its own
+            return  # dialling has its own timeout
         if not self.is_open:
             self._handshake_ticks += 1
             if self._handshake_ticks >= HANDSHAKE_TICKS_MAX:
-                self.abort(Unavailable("no handshake in time", code="timeout"))
+                self.abort(Unavailable("handshake timed out", code="timeout"))
             return
         if self._heard or not self._is_reading:
             self._heard, self._silent_ticks = False, 0
         else:
             self._silent_ticks += 1
             if self._silent_ticks >= SILENT_TICKS_MAX:
-                self.abort(Unavailable(f"nothing heard from {self.peer}", code="timeout"))
+                self.abort(Unavailable(f"timed out waiting for data from {self.peer}", code="timeout"))
                 return
         waiting = self._stream.get_write_buffer_size()
         taken = self._written_bytes - waiting
-        # Encrypted bytes are a few more than those that were written. So without progress, this number gets smaller.
+        # TLS adds overhead to the buffered bytes, so without progress this number can even decrease.
         self._stuck_ticks = self._stuck_ticks + 1 if waiting and taken <= self._taken_bytes else 0
         self._taken_bytes = taken
         if self._stuck_ticks >= STUCK_TICKS_MAX:
-            self.abort(Unavailable(f"{self.peer} does not read what it is sent", code="overloaded"))
+            self.abort(Unavailable(f"{self.peer} has stopped reading from the connection", code="overloaded"))
             return
         if not self._wrote and not waiting:
             self._written_bytes += _HEADER_BYTES

@@ -1,9 +1,9 @@
-"""The messages between nodes, and their wire format: msgpack arrays with a tag first, checked by msgspec.
+"""The messages between nodes, encoded as tagged msgpack arrays and validated by msgspec.
 
-`term` is the sender's term when it made the message. The engine puts it only on some of its messages (fault 3), but the
-guard needs it on all. An entry travels as `(term, payload)`; its index follows from its place in the message.
+Every message carries the sender's `term`, which the guard needs but pysyncobj omits from some messages (fault 3). An
+entry is sent as `(term, payload)`, and its index is implied by its position in the message.
 
-Bytes that are not a valid message raise `MalformedMessage`, and nothing else.
+Decoding invalid input raises only `MalformedMessage`.
 """
 
 from __future__ import annotations
@@ -16,29 +16,28 @@ from msgspec import Struct
 from kvstore.protocol.errors import Refused
 from kvstore.raft.model.fsm import Checkpoint
 
-# Only peers of this version or a later one understand `SnapshotRequest` and `StateDigest`.
+# The first version that supports `SnapshotRequest` and `StateDigest`.
 REPAIR_VERSION = 14
 NUMBER_MAX = 1 << 63
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
-# The id of a session or a lease has 47 bits for an index. Only a snapshot lets the index jump. It must leave
-# enough indexes for 55 years, at 10,000 entries a second.
+# Session and lease ids reserve 47 bits for a log index. Only a snapshot can make the index jump, and this limit leaves
+# enough indexes for 55 years at 10,000 entries per second.
 SNAPSHOT_INDEX_MAX = (1 << 47) - (1 << 44)
 
 
 def term_max(wall_ms: int) -> int:
-    """Return the highest term to which a node jumps at this time, in milliseconds since 1970.
+    """Return the highest term that a node will jump to at Unix time `wall_ms`.
 
-    Each election needs a higher term, so the terms must never run out. A fixed limit could be reached with one message.
-    This one rises by a million each second, and reaches `NUMBER_MAX` after 146,000 years. It is the same on all nodes,
-    so a node that is far behind catches up in one step.
+    Terms must never run out, but a single message could exhaust a fixed limit. This one rises by a million per second,
+    and reaches `NUMBER_MAX` after 146,000 years. It is the same on all nodes, so a lagging node catches up in one step.
     """
     return (1 << 62) + 1000 * wall_ms
 
 
 def check_reachable(checkpoint: Checkpoint, own_term: int, wall_ms: int) -> Refused | None:
-    """Return the refusal of a snapshot whose position no log can have reached, otherwise None."""
+    """Return an error if the snapshot's term or index is implausibly high, or None otherwise."""
     if checkpoint.term > max(own_term, term_max(wall_ms)) or checkpoint.index > SNAPSHOT_INDEX_MAX:
-        return Refused(f"no log reaches entry {checkpoint.index} of term {checkpoint.term}")
+        return Refused(f"implausible snapshot position: entry {checkpoint.index} of term {checkpoint.term}")
     return None
 
 
@@ -57,8 +56,7 @@ class AppendEntries(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class AppendReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """If `success`, the follower has all entries before `next_index` on disk. Otherwise the leader must send
-    from there."""
+    """On success, confirms that all entries before `next_index` are durable. Otherwise, asks to resend from there."""
 
     term: Number
     next_index: Number
@@ -66,7 +64,7 @@ class AppendReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class RequestVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """A candidate asks for a vote. `transfer`: the leader asked for this election, so nodes need not stick to it."""
+    """A candidate's vote request. `transfer` marks a leadership transfer, which overrides leader stickiness."""
 
     term: Number
     last_log_index: Number
@@ -75,13 +73,13 @@ class RequestVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class VoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):
-    """A vote granted in `term`. A refusal has no reply, or a `TermNotice`."""
+    """A vote granted in `term`. A denied request gets either no reply or a `TermNotice`."""
 
     term: Number
 
 
 class PreVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
-    """Would you vote for me in `next_term`? The question changes nothing on either side (Ongaro's thesis, 9.6)."""
+    """Asks whether the peer would grant a vote in `next_term`, without changing any term (Ongaro's thesis, 9.6)."""
 
     term: Number
     next_term: Number
@@ -90,7 +88,7 @@ class PreVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class PreVoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
-    """`removed`: the node that asked is not a member any more, and should stop asking."""
+    """The reply to a `PreVote`. `removed` means that the requester is no longer a member."""
 
     term: Number
     next_term: Number
@@ -99,19 +97,19 @@ class PreVoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class TermNotice(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=7):
-    """Your term is old: this is a newer one."""
+    """Notifies a stale peer of the current term."""
 
     term: Number
 
 
 class TimeoutNow(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=8):
-    """You have all entries, so start an election at once. The last step of a leadership transfer (thesis, 3.10)."""
+    """Asks the target of a leadership transfer to start an election immediately (Ongaro's thesis, 3.10)."""
 
     term: Number
 
 
 class ReadProbe(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=9):
-    """Am I still your leader? Round 0 is only a heartbeat, for a peer that is receiving a snapshot."""
+    """Asks a peer to confirm the sender's leadership. Round 0 is a heartbeat for a peer that awaits a snapshot."""
 
     term: Number
     round: Number
@@ -123,14 +121,14 @@ class ReadAck(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class ReadRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
-    """A follower asks its leader for a read index."""
+    """Asks the leader for a read index."""
 
     term: Number
     id: Number
 
 
 class ReadReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=12):
-    """Serve read `id` once you have applied `index`. 0 means: I do not lead, ask again."""
+    """The index to apply before serving read `id`, or 0 if the sender is not the leader."""
 
     term: Number
     id: Number
@@ -138,14 +136,14 @@ class ReadReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class ClockRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=13):
-    """What does your wall clock show? The terms of this message and its reply change nothing."""
+    """Asks for a peer's wall clock time. The term is ignored, as it is in the reply."""
 
     term: Number
     round: Number
 
 
 class ClockReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=14):
-    """`wall_ms` counts from 1970. Its limit is in the year 10889, so that sums of such times fit into 64 bits."""
+    """A wall clock reading in Unix milliseconds, capped at the year 10889 so that sums fit in 64 bits."""
 
     term: Number
     round: Number
@@ -153,14 +151,14 @@ class ClockReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class SnapshotRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=15):
-    """My state is damaged: send me yours if it has reached `min_index`. The term is ignored."""
+    """Requests a snapshot at or after `min_index`, to replace the sender's damaged state. The term is ignored."""
 
     term: Number
     min_index: Number
 
 
 class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """This is the digest of my state after the entry `index`. The term is ignored."""
+    """The digest of the sender's state at `index`. The term is ignored."""
 
     term: Number
     index: Number
@@ -195,7 +193,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(body: bytes) -> Message:
-    """Return the message in `body`. Raises `MalformedMessage`, also for numbers that cannot be an index, term or id."""
+    """Decode a message. Raises `MalformedMessage` if it is invalid or a number is out of range."""
     try:
         message: Message = _decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:

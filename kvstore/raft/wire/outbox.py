@@ -1,11 +1,10 @@
-"""Holds a node's messages to its peers until they may be sent.
+"""Holds outgoing messages until the log position that they depend on is durable.
 
-A message waits until everything that it promises is on disk. For this, it comes with the log position that it needs. An
-append to several peers is encoded once.
+An append that goes to several peers is encoded only once.
 
-**Limits.** In one iteration, a peer gets appends of at most `PEER_ITERATION_BYTES_MAX`. Then the caller tells the
-engine that the peer is not connected. So one slow peer cannot put the whole log in memory (fault 20). This also limits
-what waits for a slow disk; a follower's few replies come on top.
+Once a peer's appends reach `PEER_ITERATION_BYTES_MAX` in one iteration, the caller pauses that peer, so that it cannot
+pull the whole log into memory (fault 20). Apart from a follower's few replies, this also bounds what queues up behind a
+slow disk.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from msgspec import Struct
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, Message
 
-# One full append. To encode and send it takes some milliseconds, and all requests wait while a peer catches up.
+# One full append. Encoding and sending it blocks all requests for a few milliseconds.
 PEER_ITERATION_BYTES_MAX = 2 * 1024 * 1024
 
 
@@ -30,21 +29,21 @@ class _Waiting(Struct, eq=False):
 
 
 class Outbox:
-    """The waiting messages of one node. `send(peer, body)` is the transport's: it returns False if it has no room."""
+    """A node's pending messages. `send(peer, body)` must return False if the peer's queue is full."""
 
     def __init__(self, send: Callable[[str, bytes], bool]) -> None:
         self._send = send
         self._waiting: list[_Waiting] = []
-        self._iteration_bytes: dict[str, int] = {}  # size of this iteration's appends with entries, for each peer
-        self._iteration_empty: dict[str, _Waiting] = {}  # this iteration's append without entries, for each peer
-        self._last: tuple[AppendEntries, bytes] | None = None  # the last encoded append
+        self._iteration_bytes: dict[str, int] = {}  # payload bytes queued for each peer in this iteration
+        self._iteration_empty: dict[str, _Waiting] = {}  # each peer's empty append in this iteration
+        self._last: tuple[AppendEntries, bytes] | None = None
 
     def add(self, peer: str, message: Message, needs: int) -> None:
-        """Send a message once the log is durable up to the position `needs`."""
+        """Queue a message to be sent once the log is durable up to `required_position`."""
         self._waiting.append(_Waiting(peer, message, None, needs))
 
     def add_append(self, peer: str, m: dict[str, Any], needs: int) -> bool:
-        """Add an append in the engine's form. Return False if this peer should get no more in this iteration."""
+        """Queue an append given in pysyncobj's format. Return False if the peer has reached this iteration's limit."""
         entries = m["entries"]
         append = AppendEntries(
             m["term"],
@@ -54,7 +53,7 @@ class Outbox:
             tuple([(term, payload) for payload, _, term in entries]),
         )
         if not entries and peer in self._iteration_bytes:
-            return True  # an append with entries says the same
+            return True  # an append with entries also serves as a heartbeat
         waiting = _Waiting(peer, None, append, needs)
         self._waiting.append(waiting)
         if not entries:
@@ -68,9 +67,9 @@ class Outbox:
         return size < PEER_ITERATION_BYTES_MAX
 
     def send_ready(self, synced_position: int) -> dict[str, int]:
-        """Send the messages that need not wait any longer.
+        """Send the messages whose log position is durable.
 
-        Return the peers whose connection had no room, each with the index of the first entry that it was not sent.
+        Return the index of the first unsent entry for each peer that an append could not be sent to.
         """
         refused: dict[str, int] = {}
         held: list[_Waiting] = []
@@ -79,7 +78,7 @@ class Outbox:
                 held.append(waiting)
             elif waiting.append is None:
                 assert waiting.message is not None
-                # If there is no room, the reply is lost. This may happen on any network, and the peer asks again.
+                # If the queue is full, the message is dropped. Raft tolerates message loss.
                 self._send(waiting.peer, messages.encode(waiting.message))
             elif waiting.peer not in refused and not self._send(waiting.peer, self._encoded(waiting.append)):
                 refused[waiting.peer] = waiting.append.prev_index + 1
@@ -95,27 +94,23 @@ class Outbox:
         return body
 
     def end_iteration(self) -> None:
-        """Begin a new iteration: each peer may get more appends. The last encoded append is freed."""
+        """Reset the per-iteration limits and the encoding cache."""
         self._iteration_bytes.clear()
         self._iteration_empty.clear()
         self._last = None
 
     def drop_other_terms(self, term: int) -> None:
-        """Drop the messages of all other terms."""
         self._waiting = [w for w in self._waiting if (w.append or w.message).term == term]  # type: ignore[union-attr]
 
     def drop(self) -> None:
-        """Drop all messages."""
         self._waiting.clear()
 
     def __len__(self) -> int:
-        """Return the number of waiting messages."""
         return len(self._waiting)
 
 
 def _same(one: AppendEntries, other: AppendEntries) -> bool:
-    """Return whether two appends are equal. In one iteration of one leader, the place in the log determines the
-    payloads."""
+    """Compare two appends without their payloads, which within one iteration are determined by the log position."""
     return (
         one.prev_index == other.prev_index
         and len(one.entries) == len(other.entries)

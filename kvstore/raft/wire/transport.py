@@ -1,26 +1,21 @@
-"""The connections between the nodes of a cluster. Carries bodies from node to node, and does not look into them.
+"""Manages the connections between the nodes of a cluster. Message bodies are opaque.
 
-Each node dials every peer. It sends its messages only on the connection that it dialled, and receives only on those
-that it accepted. So two nodes may dial each other at the same time, and each direction keeps its order. A message may
-be lost with its connection. The transport does not retransmit it: Raft does.
+Each node dials every peer, sends only on the connections that it dialled, and receives only on those that it accepted.
+Simultaneous dials therefore cannot conflict, and each direction is ordered. Messages may be lost when a connection
+breaks; retransmission is left to Raft.
 
-Rules:
+- `send` never blocks. It returns False if the peer's queue is full, and `peer_drained` is called once the queue falls
+  below a quarter of `queue_bytes_max`.
+- If a peer reconnects for the same purpose, the old connection is closed before the new one delivers anything.
+- The handler is called on the event loop and, except for `accept`, never re-entrantly.
+- The handler authorises every handshake, in both directions. Rejections are counted, and logged with a rate limit.
+- New connections are always accepted. If too many handshakes are pending, an old one is evicted.
 
-- `send` never blocks. It returns False if the peer's queue is full (`queue_bytes_max`). The handler's `peer_drained`
-  is called when less than a quarter of the queue is used.
-- If a peer connects again for the same purpose, the older connection is closed before the first body on the new
-  one is delivered.
-- The handler is called on the event loop, never inside one of its own calls. The exception is `accept`.
-- Refusals are counted by code in `refused`, and logged now and then (`RateLimitedLog`).
-- At each handshake, in both directions, the handler decides whether the other node may connect.
-- There is always room for a new connection. If too many have not finished their handshake, an old one of them ends.
+Streams (`open_stream`, `accept_streams`) are separate, bidirectional connections. Snapshots and relayed client requests
+use them so as not to delay Raft messages.
 
-Streams (`open_stream`, `accept_streams`) are further connections between the same nodes. Both sides can send on them.
-Snapshots, and requests that are passed on for clients, use them. So they do not delay messages.
-
-If the node has certificates, all connections use TLS, and the name that a node reports must be in its certificate. So a
-node cannot pretend to be another one. While `--insecure` also allows connections without TLS, a peer that has no TLS
-yet is dialled without it.
+If the node has certificates, all connections use TLS, and a peer's name must appear in its certificate, which prevents
+impersonation. With `--insecure`, the node falls back to plaintext for peers that do not offer TLS yet.
 """
 
 from __future__ import annotations
@@ -52,70 +47,67 @@ from kvstore.system.tls.transport import oldest_of_busiest_host
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
-# A peer that restarts is dialled again soon. A peer that stays unavailable costs one attempt every two seconds.
+# Reconnect quickly after a peer restarts, but back off while it stays unavailable.
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 2.0
 CONNECT_TIMEOUT_S = 2.0
-# The longest time of a handshake if nothing is wrong. Younger attempts are not replaced; otherwise two nodes that
-# respond to each other's dial with a new one could do so for ever.
+# The longest that a normal handshake takes. More recent attempts are not replaced, or two nodes could keep redialling
+# each other forever.
 HANDSHAKE_S = 0.25
-# The nodes of a cluster do not start at the same moment. So for this long after its start, a node logs no warning about
-# peers that it cannot reach. It goes on dialling them, so a peer that stays unavailable is logged soon afterwards.
+# Nodes do not start simultaneously, so warnings about unreachable peers are suppressed for this long after startup.
 START_S = 5.0
-# Connections before their handshake. Peers are few and quick; more connections are a port scan or a mistake.
+# Peers are few and complete their handshakes quickly, so more than this suggests a port scan or a misconfiguration.
 STRANGERS_MAX = 64
 _NEEDS_TLS = refusal_frame(
     "tls_required",
-    "this node only accepts connections with TLS: start the other one with certificates (`kvstore serve --certs`)",
+    "this node only accepts TLS connections: start the connecting node with certificates (`kvstore serve --certs`)",
 )
 
 
 class TransportHandler(Protocol):
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        """Return None if this node may talk with us, otherwise (error code, message).
+        """Return None to accept the peer, or (error code, message) to reject it.
 
-        Called for nodes that we dialled and for nodes that dialled us. It may call `set_peers`.
+        Called for both incoming and outgoing connections. May call `set_peers`.
         """
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
-        """Decide again about an open connection, because the configuration may have changed. Must have no effects."""
+        """Recheck a connected peer after a possible configuration change. Must have no side effects."""
 
     def peer_up(self, name: str) -> None:
-        """From now on, `send` to this peer works."""
+        """Handle a peer becoming available for `send`."""
 
     def peer_down(self, name: str) -> None:
-        """`send` to this peer does not work any more, and its queue may be lost.
+        """Handle a lost connection, whose queued messages may not have been delivered.
 
-        Not called after `stop`, nor for a peer that `set_peers` removed.
+        Not called after `stop`, or for a peer that `set_peers` removed.
         """
 
     def peer_drained(self, name: str) -> None:
-        """The queue of a peer was above its low mark, and is below it again."""
+        """Handle a peer's send queue falling below its low-water mark."""
 
     def received(self, name: str, body: bytes) -> None:
-        """A body from this peer has arrived. An exception closes the connection and goes to the loop's
-        exception handler."""
+        """Handle a message. An exception closes the connection and is passed to the loop's exception handler."""
 
 
 class StreamHandler(Protocol):
-    """The user of a stream, on either side. `received` may call `stream.pause_reading()`."""
+    """The callbacks for either end of a stream. `received` may call `stream.pause_reading()`."""
 
     def opened(self, stream: Connection) -> None:
-        """From now on, `stream.send`, `flush`, `has_room` and `close` work. On a stream, both sides may send."""
+        """Handle a completed handshake, after which both sides may send."""
 
     def received(self, peer: str, body: bytes) -> None: ...
 
     def drained(self) -> None:
-        """The stream's queue was full, and has room again."""
+        """Handle the send queue falling below its low-water mark."""
 
     def closed(self, error: KvError) -> None:
-        """The stream is gone, or could not be opened. This is the last call, and comes once."""
+        """Handle the stream closing or failing to open. Called exactly once, as the last callback."""
 
 
 class _Link(Struct, eq=False):
-    """The connection that we dial to one peer, again and again.
+    """The outgoing connection to one peer, and its reconnection state.
 
-    `addresses` are tried round robin until one leads to the peer. The first is its known address. `at` was dialled
-    last. `is_plain` is true while the peer has no TLS, if that is allowed.
+    `addresses` are tried in turn, starting with the primary one. `is_plain` is true while falling back to plaintext.
     """
 
     name: str
@@ -129,15 +121,15 @@ class _Link(Struct, eq=False):
 
 
 class Transport:
-    """A node's connections. Call all methods on the event loop.
+    """A node's peer connections. Call all methods on the event loop.
 
-    `refused` counts refusals by error code, in both directions. `dropped` counts open connections that ended without
-    being closed, also by code: `timeout` if the other side was silent, `overloaded` if it read nothing, and others.
+    `refused` counts rejected connections in both directions, by error code. `dropped` counts established connections
+    that ended abnormally, for example with `timeout` if the peer went silent or `overloaded` if it stopped reading.
 
     These callbacks may be replaced:
 
-    - `introduce(peer)` returns the identity for a handshake with this peer.
-    - `on_refused(peer, code)` is called if a peer refuses the identity that this node still has.
+    - `identity_for(peer)` returns the identity to present in a handshake.
+    - `on_refused(peer, code)` is called when a peer rejects this node's current identity.
     """
 
     def __init__(
@@ -168,9 +160,9 @@ class Transport:
         self._accepted: dict[tuple[str, Purpose], Connection] = {}
         self._streams: dict[Connection, StreamHandler] = {}
         self._stream_acceptors: dict[Purpose, Callable[[str], StreamHandler]] = {}
-        # Every connection that is not closed yet, even before its handshake. Each gets the ticks.
+        # All live connections, including those with a pending handshake.
         self._connections: dict[Connection, None] = {}
-        self._strangers: dict[Connection, None] = {}  # accepted, and before their handshake; oldest first
+        self._strangers: dict[Connection, None] = {}  # incoming connections only, oldest first
         self._is_flush_due = False
         self.refused: Counter[str] = Counter()
         self.dropped: Counter[str] = Counter()
@@ -219,10 +211,10 @@ class Transport:
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def set_peers(self, peers: Mapping[str, str], others: Mapping[str, Sequence[str]] | None = None) -> None:
-        """Keep connections with these peers (name -> host:port), and with no others.
+        """Maintain connections to exactly these peers (name -> host:port), and recheck all open connections.
 
-        If a peer's address changed, it is dialled again, unless it was reached at the new address already. `others` are
-        more addresses to try for each peer. `TransportHandler.judge` decides again about all open connections.
+        A peer whose address has changed is redialled, unless the new address is already in use. `fallbacks` lists
+        additional addresses to try for each peer.
         """
         assert self.identity.name not in peers, "a node is not a peer of itself"
         addresses = {name: (address, *(others or {}).get(name, ())) for name, address in peers.items()}
@@ -245,24 +237,24 @@ class Transport:
                 assert connection.peer_identity is not None
                 refusal = self._handler.judge(connection.peer_identity)
                 if refusal is not None:
-                    # A relay still gets the response to the request that has removed it.
+                    # Close a relay gracefully, so that it receives the response to the request that removed it.
                     (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(error_for(*refusal))
 
     def disconnect(self, peer: str, error: KvError) -> None:
-        """End the connection on which a peer sends its messages. The peer dials again, and says anew who it is."""
+        """Abort a peer's incoming message connection, which forces a new handshake."""
         connection = self._accepted.get((peer, Purpose.MESSAGES))
         if connection is not None:
             connection.abort(error)
 
     def connected(self, peer: str) -> bool:
-        """Return whether `send` to this peer works, except for a full queue."""
+        """Return whether the outgoing connection to a peer is open."""
         link = self._links.get(peer)
         return link is not None and link.connection is not None and link.connection.is_open
 
     def send(self, peer: str, body: bytes) -> bool:
-        """Queue a body for a peer. Return False if the peer is not connected or its queue is full. O(1).
+        """Queue a body for a peer, or return False if the peer is not connected or its queue is full.
 
-        The next `flush` sends it. That comes by itself at the end of the loop iteration.
+        A `flush` is scheduled automatically.
         """
         link = self._links.get(peer)
         if link is None or link.connection is None:
@@ -275,11 +267,11 @@ class Transport:
         return True
 
     def promise_flush(self) -> None:
-        """Note that the caller will call `flush` after its next messages. So they need no further loop iteration."""
+        """Suppress the automatic flush, which costs a loop iteration, because the caller is about to call `flush`."""
         self._is_flush_due = True
 
     def flush(self) -> None:
-        """Send all queues, with one write for each peer."""
+        """Flush all queues, with one write per peer."""
         self._is_flush_due = False
         for link in self._links.values():
             if link.connection is not None:
@@ -327,10 +319,10 @@ class Transport:
         if not was_open:
             tried = link.addresses.index(link.at) if link.at in link.addresses else -1
             link.at = link.addresses[(tried + 1) % len(link.addresses)]
-            if link.at != link.addresses[0]:  # pause only after all addresses were tried
+            if link.at != link.addresses[0]:  # back off only after trying every address
                 link.redial.start(RECONNECT_MIN_S, self._dial, link)
                 return
-        # The random part keeps nodes that lost each other at the same time from dialling again at the same time.
+        # Jitter keeps nodes that were disconnected together from redialling in lockstep.
         delay_s = link.delay_s * (0.5 + 0.5 * self._env.rng.random())
         link.delay_s = min(RECONNECT_MAX_S, link.delay_s * 2)
         link.redial.start(delay_s, self._dial, link)
@@ -344,9 +336,9 @@ class Transport:
     # --- streams ------------------------------------------------------------------------------------------------------
 
     def open_stream(self, peer: str, purpose: Purpose, handler: StreamHandler) -> None:
-        """Open a separate connection to a peer. `handler.opened` or `handler.closed` follows.
+        """Open a separate connection to a peer, then call `handler.opened` or `handler.closed`.
 
-        If it is lost, it is not dialled again.
+        Streams are not reconnected automatically.
         """
         link = self._links.get(peer)
         if link is None or self._is_stopped:
@@ -361,7 +353,7 @@ class Transport:
         """Let peers open streams for `purpose`. `acceptor(peer)` returns the handler of each."""
         self._stream_acceptors[purpose] = acceptor
 
-    # --- connections call these ---------------------------------------------------------------------------------------
+    # --- connection callbacks -----------------------------------------------------------------------------------------
 
     def _accept(self) -> asyncio.Protocol:
         if self._is_stopped:
@@ -369,7 +361,7 @@ class Transport:
         if len(self._strangers) >= STRANGERS_MAX:
             oldest = oldest_of_busiest_host({stranger: stranger.source for stranger in self._strangers})
             del self._strangers[oldest]
-            oldest.abort(Unavailable("too many connections without a handshake"))
+            oldest.abort(Unavailable("too many pending handshakes"))
         connection = self._connection(None)
         self._strangers[connection] = None
         return connection
@@ -379,18 +371,18 @@ class Transport:
         names = connection.certified_names
         if names is not None and them.name not in names:
             if not names:
-                return "certificate_missing", f"{them.name} shows no certificate of a node"
-            return "certificate_mismatch", f"{them.name} shows a certificate for {', '.join(sorted(names))}"
+                return "certificate_missing", f"{them.name} did not present a node certificate"
+            return "certificate_mismatch", f"{them.name} presented a certificate for {', '.join(sorted(names))}"
         if them.cluster_id != us.cluster_id:
             return _other_cluster(us, them)
         if connection.dialled and them.name != connection.peer:
-            return "member_unknown", f"the address of {connection.peer} leads to {them.name}"
+            return "member_unknown", f"the address of {connection.peer} belongs to {them.name}"
         if not connection.dialled and hello.to != us.name:
             return "member_unknown", f"this is {us.name}, not {hello.to}: the address belongs to another member"
         if them.name == us.name:
-            return "node_identity_changed", f"two nodes run under the name {us.name}"
+            return "node_identity_changed", f"two nodes are running under the name {us.name}"
         if not connection.dialled and hello.purpose not in (Purpose.MESSAGES, *self._stream_acceptors):
-            return "unknown_request", f"{us.name} accepts no streams for {hello.purpose.name.lower()}"
+            return "unknown_request", f"{us.name} does not accept {hello.purpose.name.lower()} streams"
         return self._handler.accept(them)
 
     def opened(self, connection: Connection) -> None:
@@ -412,15 +404,14 @@ class Transport:
         connection.receive = self._handler.received
         if connection.dialled:
             link = self._links[peer]
-            assert link.connection is connection, "a dropped link's connection is closed and cannot open"
+            assert link.connection is connection, "a dropped link's connection must not open"
             link.delay_s = RECONNECT_MIN_S
             self._handler.peer_up(peer)
 
     def _dial_back(self, peer: str) -> None:
-        """Dial a peer that has just reached us, because it is surely there now.
+        """Skip the backoff and dial a peer that has just connected to us.
 
-        Do not wait for our next attempt. If an older attempt is still open, the peer may not have been there when it
-        began. Replace it.
+        A stale pending attempt is replaced, because the peer may have been down when it started.
         """
         link = self._links.get(peer)
         if link is None:
@@ -434,7 +425,7 @@ class Transport:
             and not link.connection.was_open
             and self._env.clock.monotonic() - link.dialled_at > HANDSHAKE_S
         ):
-            link.connection.abort(Unavailable(f"{peer} has come up meanwhile and is dialled again", code="closed"))
+            link.connection.abort(Unavailable(f"redialling {peer}, which has just come online", code="closed"))
             link.at = link.addresses[0]
             self._dial(link)
 
@@ -449,7 +440,7 @@ class Transport:
 
     def closed(self, connection: Connection, error: KvError) -> None:
         if connection not in self._connections:
-            return  # the dial failed, but the connection was dropped before
+            return  # the dial failed after the connection was dropped
         del self._connections[connection]
         peer = connection.peer
         was_open = connection.was_open
@@ -472,7 +463,7 @@ class Transport:
             handler.closed(error)
 
     def _was_refused_by_peer(self, connection: Connection) -> bool:
-        """Return whether the node that we dialled has refused us, and our place in the log is still the same."""
+        """Return whether the intended peer rejected an identity whose `member_at` is still current."""
         names, said = connection.certified_names, connection.introduced
         is_the_peer = names is None or connection.peer in names
         return connection.was_refused and is_the_peer and said is not None and said.member_at == self.identity.member_at
@@ -494,7 +485,7 @@ class Transport:
 
     def _count_refusal(self, peer: str, error: KvError) -> None:
         self.refused[error.code] += 1
-        if error.code != "not_a_member":  # each node that joins is refused for a moment
+        if error.code != "not_a_member":  # expected briefly while a node joins
             self._log_seldom("a peer connection was refused", peer, error)
 
     def _log_seldom(self, event: str, peer: str, error: KvError) -> None:
@@ -512,20 +503,20 @@ def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
     """Return (error code, message) for two nodes whose cluster ids differ."""
     for new, old in ((one, other), (other, one)):
         if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and new.node_id in old.founders:
-            return "unavailable", f"{new.name} is about to learn that its cluster was bootstrapped"
+            return "unavailable", f"{new.name} has not finished bootstrapping yet"
         if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and not old.cluster_id.startswith(NOT_BOOTSTRAPPED):
             return "wrong_cluster", (
-                f"{old.name} belongs to cluster {old.cluster_id}, and the data directory of {new.name} is new. If "
+                f"{old.name} belongs to cluster {old.cluster_id}, but the data directory of {new.name} is new. If "
                 f"{new.name} has lost its disk, remove it with `kvstore leave {new.name}`, then join it again"
             )
     return "wrong_cluster", (
-        f"{other.name} belongs to cluster {other.cluster_id}, but {one.name} to {one.cluster_id}: they began with "
-        "other members, another cluster token, or other disks"
+        f"{other.name} belongs to cluster {other.cluster_id}, but {one.name} belongs to {one.cluster_id}: they were "
+        "bootstrapped with different members, cluster tokens or data directories"
     )
 
 
 class _Closed(asyncio.Protocol):
-    """Closes a connection that we do not want, at once."""
+    """Aborts an unwanted connection immediately."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        cast(asyncio.Transport, transport).abort()  # a cast, because uvloop's transport does not inherit from it
+        cast(asyncio.Transport, transport).abort()  # uvloop's transports do not inherit from asyncio's
