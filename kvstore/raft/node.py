@@ -46,8 +46,8 @@ from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig, RaftStatus
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
-from kvstore.raft.preflight import checked
-from kvstore.raft.proposals import Proposals, Proposed
+from kvstore.raft.preflight import open_checked
+from kvstore.raft.proposals import ProposalCallback, Proposals
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
 from kvstore.raft.snapshot.repair import REPAIRS_MAX, RETAINED_LOG_BYTES, TURN_MIN_S, SnapshotRequests
@@ -79,11 +79,11 @@ from kvstore.work import Slices
 APPLY_SLICE_S = 0.01
 # A busy follower applies entries in batches at this interval, unless a read is waiting. Batches are much cheaper and
 # delay fewer acknowledgements, but add this much staleness to local reads.
-APPLY_TOGETHER_S = 0.005
+APPLY_BATCH_INTERVAL_S = 0.005
 # With this many unapplied entries, a node is catching up, and does not report their cost through `on_entry`.
-_FRESH_ENTRIES = 16
+_CATCH_UP_THRESHOLD = 16
 # A `ClockReply` with this round id announces that the sender has connected and can now reply.
-_CONNECTED = messages.NUMBER_MAX - 1
+_CONNECTED_ROUND = messages.NUMBER_MAX - 1
 
 Done = Callable[[KvError | None], None]
 
@@ -112,7 +112,7 @@ class RaftNode:
         self._data_dir = data_dir
         self._open_machine, self._open_read_only = open_machine, open_read_only or open_machine
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
-        self.on_leadership: Callable[[bool], None] = lambda _leads: None
+        self.on_leadership: Callable[[bool], None] = lambda _is_leader: None
         self.on_applied: Callable[[], None] = lambda: None
         self.on_entry: Callable[[float, float], None] = lambda _seconds, _now: None
         """Called with the time spent applying and responding to each entry, unless the node is catching up."""
@@ -134,7 +134,7 @@ class RaftNode:
         self._integrity: Integrity
         self._repair_requests: SnapshotRequests
         self._request_repair_at = -math.inf
-        self._repair_from = 0  # minimum index of a replacement snapshot, or 0 if none is needed
+        self._repair_min_index = 0  # minimum index of a replacement snapshot, or 0 if none is needed
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
@@ -145,19 +145,19 @@ class RaftNode:
         self._digests = Digests()
         self._applying = Slices()  # an expensive entry spans several iterations
         self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended
-        self._collects_until = -math.inf  # a busy follower applies nothing before this time
-        self._raised_at = 0  # the synced position when capped acks were last replayed
+        self._defer_apply_until = -math.inf  # a busy follower applies nothing before this time
+        self._acks_replayed_at = 0  # the synced position when capped acks were last replayed
         self.apply_times, self.sync_times = Meter(), Meter()
         self._installed_count = 0
         self._members = Configuration()
         self._members_stale = False
         self._sole_voter = False
         self._roster: Roster
-        self._refused_last: Identity | None = None  # a joining node is rejected until it has been added
+        self._last_rejected: Identity | None = None  # a joining node is rejected until it has been added
         self._key: proofs.NodeKey | None = None  # None if this node accepts no peers
-        self._identify_due = False  # reported identities may be missing from the configuration
-        self._leads = False  # the engine's role after the last call into it
-        self._was_term = 0
+        self._identities_stale = False  # reported identities may be missing from the configuration
+        self._is_leading = False  # the engine's role after the last call into it
+        self._last_term = 0
         self._timer = ResettableTimer(env, self._wake)
         self._scheduled = False
         self._running = False
@@ -171,11 +171,11 @@ class RaftNode:
         with ExitStack() as on_error:
             self._open(on_error)
             if self.config.listen_address:
-                self._apply_roster()  # before any peer can connect
+                self._refresh_roster()  # before any peer can connect
                 await self._transport.start()
             on_error.pop_all()
         self._running = True
-        self._apply_members()
+        self._refresh_members()
         self._log.info(
             "raft started",
             node_id=self._wal.node_id,
@@ -186,7 +186,7 @@ class RaftNode:
         self._wake()
 
     def _check_directory(self) -> None:
-        with checked(self._env.files, self._data_dir, self._open_read_only) as (wal, machine):
+        with open_checked(self._env.files, self._data_dir, self._open_read_only) as (wal, machine):
             members, _ = newest_configuration(wal.member_entries, machine.members if machine else b"", (0, 0), ())
         if self.config.listen_address:
             credential = members.credential(self.config.name, wal.node_id)
@@ -198,7 +198,7 @@ class RaftNode:
         if config.listen_address:
             self._key = proofs.NodeKey.open(files, env.rng, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
-        was_marked = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
+        has_damage_marker = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
@@ -207,15 +207,15 @@ class RaftNode:
         on_error.callback(self._wal.release)
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
         self._flush = StateFlush(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
-        own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
-        self._roster = Roster(own, config.members)
-        self._transport = Transport(env, own, config.listen_address, self, self._log)
-        self._transport.introduce, self._transport.on_refused = self._introduce, self._on_refused
+        identity = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
+        self._roster = Roster(identity, config.members)
+        self._transport = Transport(env, identity, config.listen_address, self, self._log)
+        self._transport.introduce, self._transport.on_refused = self._identity_for, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
         self._integrity = Integrity(
             env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
         )
-        if was_marked:
+        if has_damage_marker:
             self._integrity.request()
         self._repair_requests = SnapshotRequests(self._roster, self._transport, self._snapshots.receiver)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
@@ -245,7 +245,7 @@ class RaftNode:
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
-        self._was_term, self._leads = engine.term, False
+        self._last_term, self._is_leading = engine.term, False
         self._members_stale = True
         self._flush.is_wanted |= self.machine.members != self._saved_members.applied.members
 
@@ -262,9 +262,9 @@ class RaftNode:
         await self._flush.finish()
         if self._failure is not None:
             self._wal.release()  # discard the buffer, where a failed iteration may have left a partial record
-        for part in (self._wal, self.machine):
+        for resource in (self._wal, self.machine):
             try:
-                part.close()
+                resource.close()
             except OSError as error:
                 self._log.error("the disk failed while stopping; unacknowledged writes may be lost", error=str(error))
 
@@ -279,8 +279,8 @@ class RaftNode:
         """The leader's name, or "" if unknown."""
         if not self._running or self._failure is not None:
             return ""
-        heard = self._engine.is_leader or self._elections.has_leader_contact(self._env.clock.monotonic())
-        return self._engine.leader if heard else ""
+        is_in_contact = self._engine.is_leader or self._elections.has_leader_contact(self._env.clock.monotonic())
+        return self._engine.leader if is_in_contact else ""
 
     @property
     def accepting(self) -> bool:
@@ -325,14 +325,14 @@ class RaftNode:
 
     def alive(self) -> set[str]:
         """Return the names of this leader and of the connected members that have recently responded to it."""
-        heard = self._guard.heard_since(self._env.clock.monotonic() - self.config.election_max_ms / 1000)
-        return {self.config.name, *filter(self._transport.connected, heard)}
+        responsive = self._guard.heard_since(self._env.clock.monotonic() - self.config.election_max_ms / 1000)
+        return {self.config.name, *filter(self._transport.connected, responsive)}
 
     def version_of(self, name: str, node_id: str) -> int:
         """Return the version that a node last advertised, or 0 if unknown."""
-        refused = self._refused_last
-        if refused is not None and (refused.name, refused.node_id) == (name, node_id):
-            return self._roster.version_of(name, node_id) or refused.version
+        rejected = self._last_rejected
+        if rejected is not None and (rejected.name, rejected.node_id) == (name, node_id):
+            return self._roster.version_of(name, node_id) or rejected.version
         return self._roster.version_of(name, node_id)
 
     def snapshot_statistics(self) -> dict[str, int]:
@@ -367,10 +367,12 @@ class RaftNode:
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
         was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
-        own = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(self._digests.differing)
-        return own + (f"{STATE_DAMAGED}:{self.config.name}",) * self._reports_damage() + self._replicas.alarms
+        own_alarms = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(
+            self._digests.differing
+        )
+        return own_alarms + (f"{STATE_DAMAGED}:{self.config.name}",) * self._has_damage_alarm() + self._replicas.alarms
 
-    def _reports_damage(self) -> bool:
+    def _has_damage_alarm(self) -> bool:
         """Return whether there is damage, or a record of repaired damage that no operator has deleted yet."""
         if self._state_directory.has_quarantine:
             with suppress(OSError):  # the alarm stays on
@@ -386,7 +388,7 @@ class RaftNode:
             return "learner"
         return "candidate" if self._engine.is_candidate else "follower"
 
-    def propose(self, payload: bytes, done: Proposed) -> None:
+    def propose(self, payload: bytes, done: ProposalCallback) -> None:
         """Propose `payload` for replication. Only the leader accepts proposals.
 
         `done(result, None)` is called once the entry is applied. On failure, `done(None, error)` receives `Unavailable`
@@ -394,26 +396,26 @@ class RaftNode:
         """
         self.propose_entry(bytes([EntryKind.DATA]) + payload, done)
 
-    def propose_entry(self, entry: bytes, done: Proposed) -> None:
+    def propose_entry(self, entry: bytes, done: ProposalCallback) -> None:
         """Propose an entry that already starts with its kind byte. See `propose`."""
         if not self.accepting:
-            done(None, self._refusal() or Unavailable("this node is not the leader", code="not_leader"))
+            done(None, self._unavailable_error() or Unavailable("this node is not the leader", code="not_leader"))
             return
         self._proposals.add(entry, done)
         self._wake()
 
     def read_index(self, done: Done) -> None:
         """Call `done(None)` once `machine` reflects every write that was acknowledged before this call."""
-        refusal = self._refusal()
-        if refusal is not None:
-            done(refusal)
+        error = self._unavailable_error()
+        if error is not None:
+            done(error)
         else:
             self._reads.request(done)
             self._wake()
 
     def ask_clocks(self) -> None:
         """Poll the other voters' wall clocks. Call this regularly to keep `real_time` accurate."""
-        if self._refusal() is not None or self._sole_voter:
+        if self._unavailable_error() is not None or self._sole_voter:
             return
         clock = self._env.clock
         request = ClockRequest(self._engine.term, self._clocks.start_round(clock.monotonic(), clock.wall_ms()))
@@ -422,7 +424,7 @@ class RaftNode:
                 self._send_clock(member.name, request)
 
     def _send_clock(self, peer: str, message: ClockRequest | ClockReply) -> None:
-        if self._refusal() is None:
+        if self._unavailable_error() is None:
             self._transport.send(peer, messages.encode(message))
 
     def real_time(self) -> Bounds | None:
@@ -446,7 +448,7 @@ class RaftNode:
 
     def verify_files(self) -> None:
         """Start reading all files in a thread. Damage raises an alarm, and is repaired if possible."""
-        if self._refusal() is None:
+        if self._unavailable_error() is None:
             self._integrity.request()
 
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
@@ -469,22 +471,22 @@ class RaftNode:
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        refusal = self._roster.judge(identity)
-        if refusal is not None:
-            self._refused_last = identity
-        if refusal is None and self._roster.note(identity):
-            self._identify_due = True
+        rejection = self._roster.judge(identity)
+        if rejection is not None:
+            self._last_rejected = identity
+        if rejection is None and self._roster.note(identity):
+            self._identities_stale = True
             self._set_peers()
             self._wake()
-        return refusal
+        return rejection
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
-        refusal = self._roster.judge(identity)
-        if refusal is None and self._members.get(identity.name) is None and not self._roster.remembers(identity.name):
+        rejection = self._roster.judge(identity)
+        if rejection is None and self._members.get(identity.name) is None and not self._roster.remembers(identity.name):
             return "member_unknown", "too many non-members have connected"
-        return refusal
+        return rejection
 
-    def _introduce(self, peer: str) -> Identity:
+    def _identity_for(self, peer: str) -> Identity:
         return self._key.introduce(self._roster.own, peer) if self._key else self._roster.own
 
     def _on_refused(self, peer: str, code: str) -> None:
@@ -495,7 +497,7 @@ class RaftNode:
         self._guard.peer_up(name)
         # Each direction has its own connection. Starting a round on both nodes as each one opens ensures that a node
         # knows its voters' clocks before they can elect it.
-        self._send_clock(name, ClockReply(self._engine.term, _CONNECTED, 0))
+        self._send_clock(name, ClockReply(self._engine.term, _CONNECTED_ROUND, 0))
         self.ask_clocks()
         self._send_digest(name)
         self._repair_requests.reset_backoff()
@@ -537,14 +539,14 @@ class RaftNode:
                     return
             if self._inbox:
                 self._receive_all(now)
-            if not self._leads:
-                self._act(self._guard.tick(now), now)
+            if not self._is_leading:
+                self._run_actions(self._guard.tick(now), now)
             self._propose_and_tick(now)
-            self._step_parts(now)
+            self._step_components(now)
             self._send()
             if self._sync.run():
-                self._excuse_silence(now)
-            if self._sole_voter or self._wal.synced_position != self._raised_at:
+                self._extend_peer_timeouts(now)
+            if self._sole_voter or self._wal.synced_position != self._acks_replayed_at:
                 self._after_sync(now)
                 self._send()
             self._outbox.end_iteration()
@@ -557,11 +559,11 @@ class RaftNode:
             # A `SafetyViolation` or a bug. The node's state may be inconsistent, so it must stop.
             self._fail(InternalError(f"this node is stopping because consensus reached an impossible state: {error!r}"))
         else:
-            if self._identify_due and self._engine.is_leader:
-                self._identify_due = not self._changes.identify(self._roster.seen)
+            if self._identities_stale and self._engine.is_leader:
+                self._identities_stale = not self._changes.identify(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
-            if self._leads and self._sync.median_s > VERY_SLOW_S:
+            if self._is_leading and self._sync.median_s > VERY_SLOW_S:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
@@ -574,18 +576,22 @@ class RaftNode:
             self._patience = 1
         if now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
             self._fail(DiskUnresponsive(now - sync.began_at))
-        elif self._leads:
-            held = {one.name: self.match_index(one.name) for one in self.members if one.name != self.config.name}
-            self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, held))
-            others = (self._members.voters & self.alive()) - {self.config.name}
-            held = {peer: self.match_index(peer) for peer in others}
-            log_delay, faster = self._stalls.leader_delay(now, wal.last_index, wal.durable_index, held, sync.median_s)
-            if (faster or max(log_delay, flush_delay) > self._patience) and others and self.accepting:
+        elif self._is_leading:
+            match_indexes = {
+                member.name: self.match_index(member.name) for member in self.members if member.name != self.config.name
+            }
+            self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, match_indexes))
+            live_voters = (self._members.voters & self.alive()) - {self.config.name}
+            match_indexes = {peer: self.match_index(peer) for peer in live_voters}
+            log_delay, faster_peer = self._stalls.leader_delay(
+                now, wal.last_index, wal.durable_index, match_indexes, sync.median_s
+            )
+            if (faster_peer or max(log_delay, flush_delay) > self._patience) and live_voters and self.accepting:
                 self._log.error("transferring leadership because the disk is stalled", alarm=DISK_STALLED)
-                self.transfer(faster, self._stepped_aside)
+                self.transfer(faster_peer, self._on_stall_transfer_done)
         return self._failure is None
 
-    def _stepped_aside(self, error: KvError | None) -> None:
+    def _on_stall_transfer_done(self, error: KvError | None) -> None:
         if error is None:  # otherwise the next check tries again
             self._patience *= 2
 
@@ -596,7 +602,7 @@ class RaftNode:
     def _check_damage(self, now: float) -> None:
         self._integrity.step(now, is_syncing=self._sync.running)
         if not self._integrity.needs_replacement:
-            self._repair_from = 0
+            self._repair_min_index = 0
         elif now >= self._request_repair_at:
             self._request_repair(now)
 
@@ -608,8 +614,8 @@ class RaftNode:
             message = f"the damage recurs after {REPAIRS_MAX} repairs: replace the machine, or delete state/damaged-*"
             self._limited_log.warning(message, "repair")
         elif not self._sole_voter:
-            self._repair_from = max(self._repair_from or self.machine.applied_index, self._wal.first_index)
-        self._repair_requests.send(now, self._repair_from, wants_snapshot=may_repair)
+            self._repair_min_index = max(self._repair_min_index or self.machine.applied_index, self._wal.first_index)
+        self._repair_requests.send(now, self._repair_min_index, wants_snapshot=may_repair)
         for peer in sorted(self._members.voters & self.alive() - {self.config.name}):
             is_intact = f"{STATE_DAMAGED}:{peer}" not in self._replicas.alarms
             if self.accepting and is_intact and self.match_index(peer) >= self.committed:
@@ -617,10 +623,10 @@ class RaftNode:
 
     def _lowest_needed(self, flushed: int) -> int:
         needed = self._replicas.lowest_needed(flushed)
-        is_retained = self._repair_from and self._wal.size_bytes < RETAINED_LOG_BYTES
-        return min(needed, self._repair_from) if is_retained else needed
+        is_retained = self._repair_min_index and self._wal.size_bytes < RETAINED_LOG_BYTES
+        return min(needed, self._repair_min_index) if is_retained else needed
 
-    def _excuse_silence(self, blocked_at: float) -> None:
+    def _extend_peer_timeouts(self, blocked_at: float) -> None:
         """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
         self._elections.postpone(self._env.clock.monotonic())
         for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
@@ -638,30 +644,30 @@ class RaftNode:
             if type(message) is ClockRequest:
                 self._send_clock(peer, ClockReply(self._engine.term, message.round, self._env.clock.wall_ms()))
             elif type(message) is ClockReply:
-                if message.round != _CONNECTED:
+                if message.round != _CONNECTED_ROUND:
                     self._clocks.responded(peer, message.round, message.wall_ms, now)
                 elif peer in self._roster.voters:
                     self.ask_clocks()
             elif peer not in self._roster.voters and not self._roster.may_send(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has been promoted since it connected, its next handshake will prove it.
-                why = f"{peer} sent {type(message).__name__}, but is not a known voter"
-                self._transport.disconnect(peer, Refused(why, code="not_voter"))
+                reason = f"{peer} sent {type(message).__name__}, but is not a known voter"
+                self._transport.disconnect(peer, Refused(reason, code="not_voter"))
             elif message.term > self._wal.term + 1 and message.term > messages.term_max(self._env.clock.wall_ms()):
                 self._guard.dropped["term_too_high"] += 1
                 self._limited_log.warning("peer's term is too high", "term_too_high", sender=peer, term=message.term)
             else:
-                self._act(self._guard.receive(peer, message, now), now)
+                self._run_actions(self._guard.receive(peer, message, now), now)
 
-    def _act(self, todo: list[actions.Action], now: float) -> None:
-        for action in todo:
+    def _run_actions(self, pending: list[actions.Action], now: float) -> None:
+        for action in pending:
             if isinstance(action, actions.DeliverAck):
                 self._engine.deliver_ack(action.peer, action.next_index, action.success, action.is_news)
             elif isinstance(action, actions.Deliver):
                 self._engine.deliver(action.peer, action.message)
                 self._after_engine(now)
             elif isinstance(action, actions.Send):
-                self._send_after(action.peer, action.message)
+                self._send_when_durable(action.peer, action.message)
             elif isinstance(action, actions.AdoptTerm):
                 self._engine.adopt_term(action.term)
                 self._after_engine(now)
@@ -676,60 +682,60 @@ class RaftNode:
                 if isinstance(action.message, StateDigest):
                     self._add_digest(action.peer, action.message)
                 else:
-                    can_help = self.machine.applied_index >= action.message.min_index and not self.machine.damage
-                    self._replicas.repair(action.peer, now, sends_snapshot=can_help)
+                    can_send = self.machine.applied_index >= action.message.min_index and not self.machine.damage
+                    self._replicas.repair(action.peer, now, send_snapshot=can_send)
             elif isinstance(action, actions.ForgetAcks):
-                self._replicas.lost_entries(action.peer)
+                self._replicas.on_entries_lost(action.peer)
             else:
                 assert isinstance(action, actions.Removed)
                 self._on_removed()
 
     def _propose_and_tick(self, now: float) -> None:
         queued = self._proposals.queued
-        if not queued or self._waits_for_disk():
+        if not queued or self._must_wait_for_sync():
             self._tick(now)
             return
         if self._engine.is_leader:
             for entry, _ in queued:
                 self._engine.queue_proposal(entry)
-        before = self._wal.last_index
+        old_last_index = self._wal.last_index
         try:
             self._tick(now)
         finally:  # a tick that fails may have appended and sent some of them
             self._engine.drop_proposals()
-            self._proposals.appended(self._wal.entries[before + 1 - self._wal.first_index :])
+            self._proposals.appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
 
     def _tick(self, now: float) -> None:
         """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
-        if not self._waits_for_disk():
+        if not self._must_wait_for_sync():
             self._engine.tick()
             self._after_engine(now)
 
     def _is_disk_busy(self) -> bool:
         return self._flush.running or self._snapshots.is_active or self.machine.is_compacting()
 
-    def _waits_for_disk(self) -> bool:
+    def _must_wait_for_sync(self) -> bool:
         return self._sole_voter and self._wal.last_index > self._wal.durable_index
 
     def _after_engine(self, now: float) -> None:
         """Handle any change of membership, term or role caused by a call into the engine."""
         engine = self._engine
         if self._members_stale:
-            self._apply_members()
-        if engine.term != self._was_term:
-            self._was_term = engine.term
+            self._refresh_members()
+        if engine.term != self._last_term:
+            self._last_term = engine.term
             self._guard.term_changed()
             self._outbox.drop_other_terms(engine.term)
             self._reads.leader_lost()
-        if engine.is_leader != self._leads:
-            self._leads = engine.is_leader
+        if engine.is_leader != self._is_leading:
+            self._is_leading = engine.is_leader
             self._on_role_change(now)
 
     def _on_role_change(self, now: float) -> None:
-        self._log.info("became leader" if self._leads else "became follower", term=self._engine.term)
+        self._log.info("became leader" if self._is_leading else "became follower", term=self._engine.term)
         self._guard.lag = Lag()
         self._stalls.role_changed()
-        if not self._leads:
+        if not self._is_leading:
             self._elections.postpone(now)
             self._proposals.end("leadership was lost before the outcome was known")
             self._reads.leadership_lost()
@@ -737,7 +743,7 @@ class RaftNode:
             self._replicas.leadership_lost()
         for member in self.members:
             self._replicas.connect(member.name)
-        self.on_leadership(self._leads)
+        self.on_leadership(self._is_leading)
 
     def _after_sync(self, now: float) -> None:
         if self._sole_voter:
@@ -745,30 +751,30 @@ class RaftNode:
             if self._engine.is_leader and self._engine.commit_index < self._wal.durable_index:
                 self._tick(now)
             return
-        self._raised_at = self._wal.synced_position
-        raised = self._guard.replay_capped_acks()
-        if raised:
-            self._act(raised, now)
+        self._acks_replayed_at = self._wal.synced_position
+        acks = self._guard.replay_capped_acks()
+        if acks:
+            self._run_actions(acks, now)
             self._tick(now)
 
-    def _step_parts(self, now: float) -> None:
+    def _step_components(self, now: float) -> None:
         """Advance pending reads, leadership transfers and snapshots."""
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
-        if self._leads:
+        if self._is_leading:
             self._changes.step(now)
             self._replicas.step(now)
 
     def _send(self) -> None:
         if not len(self._outbox):
             return
-        self._transport.promise_flush()
+        self._transport.suppress_auto_flush()
         for peer, first_unsent in self._outbox.send_ready(self._wal.synced_position).items():
-            self._replicas.append_not_sent(peer, first_unsent)
+            self._replicas.on_append_dropped(peer, first_unsent)
         self._transport.flush()
 
-    def _send_after(self, peer: str, message: Message) -> None:
+    def _send_when_durable(self, peer: str, message: Message) -> None:
         """Send the message once the state that it depends on is durable."""
         wal = self._wal
         if isinstance(message, (ReadAck, PreVoteReply, TermNotice)):
@@ -784,29 +790,29 @@ class RaftNode:
         """Send a message that does not depend on a sync."""
         self._outbox.add(peer, message, 0)
 
-    def _emit(self, peer: str, m: dict[str, Any]) -> None:
+    def _emit(self, peer: str, raw: dict[str, Any]) -> None:
         """Convert and queue a message from the engine. Its acknowledgements and snapshots are replaced by our own."""
-        kind = m["type"]
-        needs = self._wal.position
+        kind = raw["type"]
+        position = self._wal.position
         message: Message
         if kind == "append_entries":
-            if "prevLogIdx" not in m:
-                self._replicas.needs_snapshot(peer)
+            if "prevLogIdx" not in raw:
+                self._replicas.schedule_snapshot(peer)
                 return
-            offered = m["entries"]
-            m["entries"] = self._wal.loaded(self._wal.loadable_prefix(offered))
-            if len(m["entries"]) < len(offered):
-                self._engine.set_next_index(peer, m["entries"][-1][1] + 1)
+            entries = raw["entries"]
+            raw["entries"] = self._wal.loaded(self._wal.loadable_prefix(entries))
+            if len(raw["entries"]) < len(entries):
+                self._engine.set_next_index(peer, raw["entries"][-1][1] + 1)
                 self._replicas.pause(peer)
-            if not self._outbox.add_append(peer, m, needs if self._sole_voter else 0):
+            if not self._outbox.add_append(peer, raw, position if self._sole_voter else 0):
                 self._replicas.pause(peer)
         elif kind == "request_vote":
-            is_transfer = self._elections.transfer_term == m["term"]
-            message = messages.RequestVote(m["term"], m["last_log_index"], m["last_log_term"], is_transfer)
-            self._outbox.add(peer, message, needs)
+            is_transfer = self._elections.transfer_term == raw["term"]
+            message = messages.RequestVote(raw["term"], raw["last_log_index"], raw["last_log_term"], is_transfer)
+            self._outbox.add(peer, message, position)
         elif kind == "response_vote":
             self._elections.postpone(self._env.clock.monotonic())
-            self._outbox.add(peer, VoteReply(m["term"]), needs)
+            self._outbox.add(peer, VoteReply(raw["term"]), position)
         else:
             assert kind in ("next_node_idx", "apply_command"), kind
 
@@ -815,12 +821,12 @@ class RaftNode:
         applied, limit = machine.applied_index, self.committed
         if applied >= limit:
             return
-        more_follows = not self._leads and limit < wal.last_index
-        if more_follows and now < self._collects_until and not self._reads.waits_for_apply:
-            self._timer.set(self._collects_until)
+        expects_more = not self._is_leading and limit < wal.last_index
+        if expects_more and now < self._defer_apply_until and not self._reads.is_awaiting_apply:
+            self._timer.set(self._defer_apply_until)
             return
-        self._collects_until = -math.inf
-        began = now = self._env.clock.monotonic()
+        self._defer_apply_until = -math.inf
+        started_at = now = self._env.clock.monotonic()
         if slices.is_paused:  # count the suspension too, because it delays later entries
             self._entry_s += min(now - self._paused_at, STEP_S_MAX)
         while applied < limit:
@@ -844,25 +850,25 @@ class RaftNode:
             if not slices.is_paused:
                 applied = index
                 self._proposals.applied(index, term, result)
-            before, now = now, self._env.clock.monotonic()
-            self._entry_s += now - before if now - before < STEP_S_MAX else STEP_S_MAX
+            step_started_at, now = now, self._env.clock.monotonic()
+            self._entry_s += now - step_started_at if now - step_started_at < STEP_S_MAX else STEP_S_MAX
             if slices.is_paused:
                 self._paused_at = now
                 self._wake()
                 break
-            if limit - applied < _FRESH_ENTRIES:
+            if limit - applied < _CATCH_UP_THRESHOLD:
                 self.on_entry(self._entry_s, now)
             self._entry_s = 0.0
-            if payload[0] == EntryKind.MEMBERS and not self._applied_members():
+            if payload[0] == EntryKind.MEMBERS and not self._on_members_applied():
                 return
-            if applied < limit and now > began + APPLY_SLICE_S:
+            if applied < limit and now > started_at + APPLY_SLICE_S:
                 self._wake()
                 break
-        if more_follows and applied == limit:
-            self._collects_until = began + APPLY_TOGETHER_S
+        if expects_more and applied == limit:
+            self._defer_apply_until = started_at + APPLY_BATCH_INTERVAL_S
         self._guard.last_applied = (machine.applied_term, applied)
         self._reads.applied(applied)
-        self.apply_times.observe(now - began)
+        self.apply_times.observe(now - started_at)
         self.on_applied()
 
     # --- members ------------------------------------------------------------------------------------------------------
@@ -870,10 +876,10 @@ class RaftNode:
     def _on_members_changed(self) -> None:
         self._members_stale = True
 
-    def _apply_members(self) -> None:
+    def _refresh_members(self) -> None:
         """Look up the current configuration, and propagate it to all components."""
-        self._members_stale, self._identify_due = False, True
-        self._members = self._reads.members = self._changes.members = members = self._apply_roster()
+        self._members_stale, self._identities_stale = False, True
+        self._members = self._reads.members = self._changes.members = members = self._refresh_roster()
         self._guard.set_members(members)
         self._clocks.voters = members.voters
         self._sole_voter = members.voters == {self.config.name}
@@ -885,27 +891,27 @@ class RaftNode:
         self._guard.set_applied_members(self.machine.members, self.node_id)
         self._set_peers()
 
-    def _apply_roster(self) -> Configuration:
+    def _refresh_roster(self) -> Configuration:
         """Update the roster's configurations, and return the current one."""
         machine = self.machine
         applied_at = machine.applied_term, machine.applied_index
-        known = self._wal.member_entries, machine.members, applied_at, self.config.members
-        members, at = newest_configuration(*known)
-        self._roster.set_members(members, at, *committed_configuration(*known))
+        sources = self._wal.member_entries, machine.members, applied_at, self.config.members
+        members, members_at = newest_configuration(*sources)
+        self._roster.set_members(members, members_at, *committed_configuration(*sources))
         self._transport.identity = self._roster.own
         return members
 
-    def _certify(self, changed: Configuration) -> Configuration:
+    def _certify(self, new_config: Configuration) -> Configuration:
         if self._key is None:  # embedded store
-            return self._members if changed.members == self._members.members else changed
-        return proofs.certify(self._members, changed, self._roster.keys_of(changed), self._roster.own, self._key)
+            return self._members if new_config.members == self._members.members else new_config
+        return proofs.certify(self._members, new_config, self._roster.keys_of(new_config), self._roster.own, self._key)
 
-    def _applied_members(self) -> bool:
+    def _on_members_applied(self) -> bool:
         """Handle an applied MEMBERS entry. Return False if it removed this node and no later entry adds it back."""
         was_member = self._guard.was_member
         self._guard.set_applied_members(self.machine.members, self.node_id)
         if self._guard.applied_members == self._members:  # a superseded configuration does not affect the roster
-            self._apply_roster()
+            self._refresh_roster()
             self._env.scheduler.call_soon(self._set_peers)  # after this iteration's responses are sent
             # Only the state records that this entry is committed, so flush it to survive a restart.
             self._flush.is_wanted = bool(self._members.number)
@@ -925,22 +931,24 @@ class RaftNode:
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         """Return None to accept the offered snapshot, or an error to reject it."""
-        if self._repair_from and self._refusal() is None:
-            min_index = max(self._repair_from, self._wal.first_index)
-            refusal = self._why_not_believed(peer, checkpoint)
-            return refusal or self._repair_requests.check_offer(peer, checkpoint, min_index)
+        if self._repair_min_index and self._unavailable_error() is None:
+            min_index = max(self._repair_min_index, self._wal.first_index)
+            rejection = self._validate_snapshot(peer, checkpoint)
+            return rejection or self._repair_requests.check_offer(peer, checkpoint, min_index)
         if not self._running or self._failure is not None or self._engine.is_leader:
             return Unavailable("this node cannot accept a snapshot now", code="unavailable")
-        return self._why_not_believed(peer, checkpoint)
+        return self._validate_snapshot(peer, checkpoint)
 
-    def _why_not_believed(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
+    def _validate_snapshot(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         if not self._roster.may_lead(peer, self.leader):
             return Refused(f"{peer} is not a known voter, so it cannot send a snapshot", code="not_voter")
-        return messages.check_reachable(checkpoint, self._wal.term, self._env.clock.wall_ms())
+        return messages.check_snapshot_position(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
-    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+    def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         """Return whether this node already has everything in the snapshot, so that the transfer can be skipped."""
-        return not (self._refusal() or self._engine.is_leader or self._repair_from) and self._holds(checkpoint)
+        return not (self._unavailable_error() or self._engine.is_leader or self._repair_min_index) and self._log_covers(
+            checkpoint
+        )
 
     def snapshot_received(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
         """Install the verified checkpoint in `path`, unless the log has caught up in the meantime.
@@ -948,17 +956,17 @@ class RaftNode:
         The state is switched before the log is reset. A crash in between leaves the state ahead of the log, which
         `reconcile` repairs.
         """
-        if self._repair_from:
+        if self._repair_min_index:
             self._replace_state(peer, checkpoint, path, finish)
             return
         busy = self._sync.running or self._flush.running or self._snapshots.taking
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot accept a snapshot now", code="unavailable"))
             return
-        if refusal := self._why_not_believed(peer, checkpoint):  # the peer may since have been removed
-            finish(refusal)
+        if rejection := self._validate_snapshot(peer, checkpoint):  # the peer may since have been removed
+            finish(rejection)
             return
-        if not self._holds(checkpoint):
+        if not self._log_covers(checkpoint):
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
             self._applying.cancel()
             try:
@@ -980,7 +988,7 @@ class RaftNode:
             self._snapshots.cancel_all()  # a follower may be serving a repair
             self._outbox.drop()
             self._build_engine()
-            self._apply_members()
+            self._refresh_members()
             for member in self.members:
                 self._replicas.connect(member.name)
             self.on_applied()  # the snapshot may have revoked permissions, and there may be no further entry
@@ -990,31 +998,31 @@ class RaftNode:
 
     def _replace_state(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
         """Stop, so that the server reopens this node with the snapshot, which may be older than the damaged state."""
-        if refusal := self.snapshot_offered(peer, checkpoint):
-            finish(refusal)
+        if rejection := self.snapshot_offered(peer, checkpoint):
+            finish(rejection)
             return
         self._state_directory.retain(path)
         finish(None)
         self._fail(StateDamaged(self.machine.damage, replacement=path))
 
-    def _holds(self, checkpoint: Checkpoint) -> bool:
+    def _log_covers(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log already covers the checkpoint, so that installing it could lose entries (fault 15)."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
     def _set_timer(self) -> None:
         """Set the timer for the earliest deadline."""
-        leads = self._leads
-        due = self._engine.next_heartbeat if leads else self._elections.deadline
-        if self._waits_for_disk():
+        is_leader = self._is_leading
+        due = self._engine.next_heartbeat if is_leader else self._elections.deadline
+        if self._must_wait_for_sync():
             due = math.inf  # the end of the sync wakes the node
-        for moment in (self._reads.due, self._changes.due, self._replicas.due) if leads else (self._reads.due,):
-            if moment is not None and moment < due:
-                due = moment
+        for deadline in (self._reads.due, self._changes.due, self._replicas.due) if is_leader else (self._reads.due,):
+            if deadline is not None and deadline < due:
+                due = deadline
         self._timer.set(due)
 
     # --- failures -----------------------------------------------------------------------------------------------------
 
-    def _refusal(self) -> KvError | None:
+    def _unavailable_error(self) -> KvError | None:
         if self._failure is not None:
             return Unavailable(self._failure.message, code="storage_failed")
         if not self._running:
@@ -1033,13 +1041,13 @@ class RaftNode:
         if self._failure is not None:
             return
         self._log.error("node is leaving consensus", code=failure.code, reason=failure.message)
-        led, self._failure = self._engine.is_leader, failure
+        was_leader, self._failure = self._engine.is_leader, failure
         self._proposals.end(failure.message)
         self._reads.fail_all()
         self._changes.leadership_lost()
         self._replicas.leadership_lost()
         self._transport.stop()
-        if led:
+        if was_leader:
             self.on_leadership(False)
         self.on_fatal(failure)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 
-Proposed = Callable[[Any, KvError | None], None]
+ProposalCallback = Callable[[Any, KvError | None], None]
 """Called with `(result, None)` once the entry is applied, `(None, Unavailable)` if it was definitely not appended, or
 `(None, OutcomeUnknown)` if it may still take effect."""
 
@@ -22,40 +22,40 @@ class Proposals:
     __slots__ = ("_by_index", "queued")
 
     def __init__(self) -> None:
-        self.queued: list[tuple[bytes, Proposed]] = []
-        self._by_index: dict[int, tuple[int, Proposed]] = {}
+        self.queued: list[tuple[bytes, ProposalCallback]] = []
+        self._by_index: dict[int, tuple[int, ProposalCallback]] = {}
 
-    def add(self, entry: bytes, done: Proposed) -> None:
+    def add(self, entry: bytes, done: ProposalCallback) -> None:
         self.queued.append((entry, done))
 
     def appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
         """Match queued proposals with the `entries` that the last tick appended, and reject the rest."""
         queue, self.queued = self.queued, []
-        taken = 0
+        matched = 0
         for payload, index, term in entries:
-            if taken < len(queue) and payload is queue[taken][0]:
-                self._by_index[index] = (term, queue[taken][1])
-                taken += 1
-        _refuse(queue[taken:])
+            if matched < len(queue) and payload is queue[matched][0]:
+                self._by_index[index] = (term, queue[matched][1])
+                matched += 1
+        _reject(queue[matched:])
 
     def applied(self, index: int, term: int, result: Any) -> None:
-        waiting = self._by_index.pop(index, None)
-        if waiting is None:
+        pending = self._by_index.pop(index, None)
+        if pending is None:
             return
-        if waiting[0] == term:
-            waiting[1](result, None)
+        if pending[0] == term:
+            pending[1](result, None)
         else:
-            waiting[1](None, OutcomeUnknown("the entry was overwritten by another leader"))
+            pending[1](None, OutcomeUnknown("the entry was overwritten by another leader"))
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """Fail all proposals after a loss of leadership. Those already appended may still be committed."""
         queue, self.queued = self.queued, []
         by_index, self._by_index = self._by_index, {}
         for _, done in by_index.values():
-            done(None, OutcomeUnknown(why))
-        _refuse(queue)
+            done(None, OutcomeUnknown(reason))
+        _reject(queue)
 
 
-def _refuse(proposals: Sequence[tuple[bytes, Proposed]]) -> None:
+def _reject(proposals: Sequence[tuple[bytes, ProposalCallback]]) -> None:
     for _, done in proposals:
         done(None, Unavailable("this node is no longer the leader", code="not_leader"))

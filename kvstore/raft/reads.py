@@ -25,7 +25,7 @@ from kvstore.system.env import RandomSource
 ROUNDS_MAX = 4
 
 Done = Callable[[KvError | None], None]
-Ready = Callable[[int], None]
+IndexCallback = Callable[[int], None]
 """Called with the index to apply before reading, or with 0 if this node is no longer the leader."""
 
 
@@ -33,10 +33,10 @@ class _Round(NamedTuple):
     number: int
     commit_index: int
     acks: set[str]
-    waiting: list[Ready]
+    waiting: list[IndexCallback]
 
 
-class _Asked(NamedTuple):
+class _PendingRequest(NamedTuple):
     id: int
     deadline: float
     waiting: list[Done]
@@ -52,7 +52,7 @@ class ReadIndex:
         self,
         name: str,
         engine: Engine,
-        chance: RandomSource,
+        rng: RandomSource,
         send: Callable[[str, Message], None],
         retry_s: float,
         timeout_s: float,
@@ -64,16 +64,16 @@ class ReadIndex:
         self._timeout_s = timeout_s
         self.members = Configuration()
         self._applied = 0
-        self._until_applied: list[tuple[int, Done]] = []
-        self._waiting: list[Ready] = []  # for the leader's next round
+        self._awaiting_apply: list[tuple[int, Done]] = []
+        self._waiting: list[IndexCallback] = []  # for the leader's next round
         self._rounds: deque[_Round] = deque()
-        self._number = 0
+        self._round_number = 0
         self._probe_due = 0.0
-        self._to_ask: list[Done] = []  # for the follower's next request
-        self._asked: deque[_Asked] = deque()
-        self._asked_of = ""
+        self._to_forward: list[Done] = []  # for the follower's next request
+        self._requests: deque[_PendingRequest] = deque()
+        self._request_target = ""
         # Start at a random id, so that a reply from before a restart, whose index may be stale, matches no request.
-        self._asked_id = chance.getrandbits(48)
+        self._request_id = rng.getrandbits(48)
 
     def request(self, done: Done) -> None:
         """Call `done(None)` once this node has applied every write acknowledged so far.
@@ -83,63 +83,65 @@ class ReadIndex:
         if self._engine.is_leader:
             self._waiting.append(lambda index: self._wait_for(index, done))
         else:
-            self._to_ask.append(done)
+            self._to_forward.append(done)
 
     def applied(self, index: int) -> None:
         """Release the reads that were waiting for the state machine to reach `index`."""
         self._applied = index
-        if not self._until_applied:
+        if not self._awaiting_apply:
             return
-        ready = [done for at, done in self._until_applied if at <= index]
+        ready = [done for read_index, done in self._awaiting_apply if read_index <= index]
         if ready:
-            self._until_applied = [(at, done) for at, done in self._until_applied if at > index]
+            self._awaiting_apply = [
+                (read_index, done) for read_index, done in self._awaiting_apply if read_index > index
+            ]
             for done in ready:
                 done(None)
 
     @property
     def is_idle(self) -> bool:
         """True if `step` has nothing to do."""
-        return not (self._waiting or self._rounds or self._to_ask or self._asked)
+        return not (self._waiting or self._rounds or self._to_forward or self._requests)
 
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
         """Send any probes and requests that are due. `commit_term` is the term of the entry at `commit_index`."""
         if self._engine.is_leader:
-            if self._to_ask:  # queued just before this node was elected
-                asked, self._to_ask = self._to_ask, []
-                for done in asked:
+            if self._to_forward:  # queued just before this node was elected
+                queued, self._to_forward = self._to_forward, []
+                for done in queued:
                     self.request(done)
             if self._waiting and len(self._rounds) < ROUNDS_MAX and commit_term == self._engine.term:
-                self._number += 1
-                self._rounds.append(_Round(self._number, commit_index, {self._name}, self._waiting))
+                self._round_number += 1
+                self._rounds.append(_Round(self._round_number, commit_index, {self._name}, self._waiting))
                 self._waiting = []
                 self._send_probe(now)
             elif self._rounds and now >= self._probe_due:
                 self._send_probe(now)  # the last probe may have been lost
-            self._take_ready()
+            self._complete_rounds()
             return
-        while self._asked and self._asked[0].deadline <= now:
-            self._fail(self._asked.popleft().waiting, "the leader did not respond in time")
-        if self._to_ask:
-            waiting, self._to_ask = self._to_ask, []
+        while self._requests and self._requests[0].deadline <= now:
+            self._fail(self._requests.popleft().waiting, "the leader did not respond in time")
+        if self._to_forward:
+            waiting, self._to_forward = self._to_forward, []
             leader = self._engine.leader
             if not leader or not can_reach(leader):
                 self._fail(waiting, "no leader is reachable")
                 return
-            self._asked_of = leader
-            self._asked_id += 1
-            self._asked.append(_Asked(self._asked_id, now + self._timeout_s, waiting))
-            self._send(leader, ReadRequest(self._engine.term, self._asked_id))
+            self._request_target = leader
+            self._request_id += 1
+            self._requests.append(_PendingRequest(self._request_id, now + self._timeout_s, waiting))
+            self._send(leader, ReadRequest(self._engine.term, self._request_id))
 
     @property
-    def waits_for_apply(self) -> bool:
-        return bool(self._until_applied)
+    def is_awaiting_apply(self) -> bool:
+        return bool(self._awaiting_apply)
 
     @property
     def due(self) -> float | None:
         """The deadline for the next call to `step`, or None."""
         if self._rounds:
             return self._probe_due
-        return self._asked[0].deadline if self._asked else None
+        return self._requests[0].deadline if self._requests else None
 
     def receive(self, peer: str, message: ReadAck | ReadRequest | ReadReply) -> None:
         """Process a message that passed the guard."""
@@ -148,44 +150,44 @@ class ReadIndex:
                 # A voter that confirms a round also confirms all earlier ones.
                 if waiting_round.number <= message.round:
                     waiting_round.acks.add(peer)
-            self._take_ready()
+            self._complete_rounds()
         elif isinstance(message, ReadRequest):
             if self._engine.is_leader:
                 self._waiting.append(lambda index: self._respond(peer, message.id, index))
             else:
                 self._respond(peer, message.id, 0)
-        elif peer == self._asked_of:
-            for asked in self._asked:
-                if asked.id == message.id:
-                    self._asked.remove(asked)
-                    for done in asked.waiting:
+        elif peer == self._request_target:
+            for request in self._requests:
+                if request.id == message.id:
+                    self._requests.remove(request)
+                    for done in request.waiting:
                         self._wait_for(message.index, done)
                     return
 
     def leadership_lost(self) -> None:
         """Fail the reads that are waiting for a round, so that their callers retry."""
-        waiting = [ready for waiting_round in self._rounds for ready in waiting_round.waiting]
+        waiting = [callback for waiting_round in self._rounds for callback in waiting_round.waiting]
         waiting.extend(self._waiting)
         self._rounds.clear()
         self._waiting = []
-        for ready in waiting:
-            ready(0)
+        for callback in waiting:
+            callback(0)
 
     def leader_lost(self, peer: str = "") -> None:
         """Fail the outstanding requests to `peer`, or to any leader if `peer` is empty."""
-        if peer in ("", self._asked_of):
-            asked, self._asked = self._asked, deque()
-            for question in asked:
-                self._fail(question.waiting, "the leader changed")
+        if peer in ("", self._request_target):
+            requests, self._requests = self._requests, deque()
+            for request in requests:
+                self._fail(request.waiting, "the leader changed")
 
     def fail_all(self) -> None:
         """Fail all pending reads."""
         self.leadership_lost()
         self.leader_lost()
-        self._fail(self._to_ask, "this node stopped")
-        self._fail([done for _, done in self._until_applied], "this node stopped")
-        self._to_ask = []
-        self._until_applied = []
+        self._fail(self._to_forward, "this node stopped")
+        self._fail([done for _, done in self._awaiting_apply], "this node stopped")
+        self._to_forward = []
+        self._awaiting_apply = []
 
     def _wait_for(self, index: int, done: Done) -> None:
         if index == 0:
@@ -193,26 +195,26 @@ class ReadIndex:
         elif index <= self._applied:
             done(None)
         else:
-            self._until_applied.append((index, done))
+            self._awaiting_apply.append((index, done))
 
-    def _respond(self, peer: str, asked: int, index: int) -> None:
+    def _respond(self, peer: str, request_id: int, index: int) -> None:
         self._engine.tell_commit()
-        self._send(peer, ReadReply(self._engine.term, asked, index))
+        self._send(peer, ReadReply(self._engine.term, request_id, index))
 
     def _send_probe(self, now: float) -> None:
         self._probe_due = now + self._retry_s
-        probe = ReadProbe(self._engine.term, self._number)
+        probe = ReadProbe(self._engine.term, self._round_number)
         for voter in self.members.voters:
             if voter != self._name:
                 self._send(voter, probe)
 
-    def _take_ready(self) -> None:
+    def _complete_rounds(self) -> None:
         while self._rounds and self.members.has_quorum(self._rounds[0].acks):
-            done = self._rounds.popleft()
-            for ready in done.waiting:
-                ready(done.commit_index)
+            confirmed = self._rounds.popleft()
+            for callback in confirmed.waiting:
+                callback(confirmed.commit_index)
 
     @staticmethod
-    def _fail(waiting: Collection[Done], why: str) -> None:
+    def _fail(waiting: Collection[Done], reason: str) -> None:
         for done in waiting:
-            done(Unavailable(why, code="no_leader"))
+            done(Unavailable(reason, code="no_leader"))

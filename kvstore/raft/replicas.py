@@ -32,10 +32,10 @@ RETRY_S = 5.0
 LOG_PER_SNAPSHOT_BYTE = 1.5
 LOG_MARGIN_BYTES = 512 * 1024 * 1024
 # How long entries are retained for a peer that disconnects while catching up; long enough for a restart.
-AWAY_S = 60.0
+RECONNECT_GRACE_S = 60.0
 # A peer has caught up when it lags by at most this many entries plus 1% of the log. Under load, some entries are always
 # in flight.
-_UNDER_WAY_MIN = 16
+_IN_FLIGHT_ALLOWANCE = 16
 # Lost entries are resent almost immediately, so keep the alarm active long enough for an operator to be alerted.
 LOST_ALARM_S = 600.0
 # A node under repair renews this alarm every few seconds. Afterwards, it reports the alarm itself.
@@ -76,36 +76,36 @@ class Replicas:
         self._wake = wake
         self._log = log
         self._heartbeat_s = heartbeat_s
-        self._no_room: set[str] = set()  # peers whose send queue is full
+        self._congested: set[str] = set()  # peers whose send queue is full
         self._need_snapshot: set[str] = set()  # peers whose snapshot has not started yet
         self._receiving: set[str] = set()
         self._repairing: set[str] = set()  # peers receiving a repair snapshot, which may still accept appends
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
-        self._expiring: dict[str, dict[str, float]] = {}  # peer -> temporary alarm -> expiry time
+        self._temporary_alarms: dict[str, dict[str, float]] = {}  # peer -> temporary alarm -> expiry time
         self._stalled: list[str] = []
-        self._alive_due = 0.0
+        self._heartbeat_due = 0.0
         self._retry_at: dict[str, float] = {}  # when each member's failed snapshot may be retried
 
     def connect(self, peer: str) -> None:
         """Update whether the engine may send to a peer."""
-        free = peer not in self._no_room and peer not in self._receiving and peer not in self._need_snapshot
-        self._engine.set_connected(peer, free and self._transport.connected(peer))
+        is_ready = peer not in self._congested and peer not in self._receiving and peer not in self._need_snapshot
+        self._engine.set_connected(peer, is_ready and self._transport.connected(peer))
 
     def up(self, peer: str) -> None:
-        self._no_room.discard(peer)
+        self._congested.discard(peer)
         self.connect(peer)
 
     def down(self, peer: str) -> None:
         if peer not in self._alarms:  # a peer reconnects after its repair, and should not face a backoff
             self._retry_at.pop(peer, None)
-        self._no_room.discard(peer)
+        self._congested.discard(peer)
         self._engine.set_connected(peer, False)
 
-    def append_not_sent(self, peer: str, first_unsent: int) -> None:
+    def on_append_dropped(self, peer: str, first_unsent: int) -> None:
         """Pause a peer whose send queue is full, and resume from `first_unsent` once it drains."""
         if self._transport.connected(peer):
-            self._no_room.add(peer)
+            self._congested.add(peer)
         self._engine.set_connected(peer, False)
         self._engine.set_next_index(peer, min(first_unsent, self._engine.next_index(peer)))
 
@@ -118,7 +118,7 @@ class Replicas:
         self.connect(peer)
         self._wake()
 
-    def needs_snapshot(self, peer: str) -> None:
+    def schedule_snapshot(self, peer: str) -> None:
         """Mark a peer as needing a snapshot. This is called from inside the engine, so `step` starts the transfer."""
         self._need_snapshot.add(peer)
         if peer not in self._receiving:
@@ -136,9 +136,9 @@ class Replicas:
                 catch_up.connected_at = now
             # Keep the peer's last entry too, because an append carries the term of the preceding entry.
             match = 0 if peer in self._receiving else self._engine.match_index(peer)
-            held = max(catch_up.index, match)
-            log_bytes = self._engine.wal.bytes_from(held) if held else 0
-            if match >= flushed or now > catch_up.connected_at + AWAY_S:
+            peer_index = max(catch_up.index, match)
+            log_bytes = self._engine.wal.bytes_from(peer_index) if peer_index else 0
+            if match >= flushed or now > catch_up.connected_at + RECONNECT_GRACE_S:
                 del self._catching_up[peer]
             elif log_bytes > catch_up.snapshot_bytes * LOG_PER_SNAPSHOT_BYTE + LOG_MARGIN_BYTES:
                 del self._catching_up[peer]
@@ -149,7 +149,7 @@ class Replicas:
                     "network or disk cannot keep up; upgrade them, or reduce the write rate",
                 )
             else:
-                lowest = min(lowest, held)
+                lowest = min(lowest, peer_index)
         return lowest
 
     @property
@@ -159,34 +159,42 @@ class Replicas:
         return (
             *(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items())),
             *(f"{FOLLOWER_STALLED}:{peer}" for peer in self._stalled),
-            *(f"{alarm}:{peer}" for peer, ends in self._expiring.items() for alarm, end in ends.items() if end > now),
+            *(
+                f"{alarm}:{peer}"
+                for peer, expiries in self._temporary_alarms.items()
+                for alarm, expires_at in expiries.items()
+                if expires_at > now
+            ),
         )
 
-    def lost_entries(self, peer: str) -> None:
+    def on_entries_lost(self, peer: str) -> None:
         """Stop counting the acknowledgements of a peer whose disk has lost entries, and raise an alarm."""
         self._log.error("peer has lost entries", peer=peer, acknowledged=self._engine.match_index(peer))
-        self._expiring.setdefault(peer, {})[ENTRIES_LOST] = self._env.clock.monotonic() + LOST_ALARM_S
+        self._temporary_alarms.setdefault(peer, {})[ENTRIES_LOST] = self._env.clock.monotonic() + LOST_ALARM_S
         self._engine.forget_acks(peer)
 
     def set_stalled(self, peers: list[str]) -> None:
         """Set the stalled peers, ignoring those that are receiving a snapshot or already have an alarm."""
-        before, self._stalled = self._stalled, [one for one in peers if one not in (*self._receiving, *self._alarms)]
+        previous, self._stalled = (
+            self._stalled,
+            [peer for peer in peers if peer not in (*self._receiving, *self._alarms)],
+        )
         for peer in self._stalled:
-            if peer not in before:
+            if peer not in previous:
                 self._log.warning("peer is not making progress", peer=peer, alarm=FOLLOWER_STALLED)
 
-    def repair(self, peer: str, now: float, *, sends_snapshot: bool) -> None:
+    def repair(self, peer: str, now: float, *, send_snapshot: bool) -> None:
         """Raise an alarm for a peer with a damaged state, and optionally send it a snapshot. Also used by followers."""
-        self._expiring.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
-        if sends_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
+        self._temporary_alarms.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
+        if send_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
             self._log.info("peer needs a snapshot", peer=peer)
             self._repairing.add(peer)
-            self._snapshots.send(peer, partial(self._repair_sent, peer))
+            self._snapshots.send(peer, partial(self._on_repair_sent, peer))
 
-    def _repair_sent(self, peer: str, error: KvError | None, _sent: Checkpoint | None) -> None:
+    def _on_repair_sent(self, peer: str, error: KvError | None, _checkpoint: Checkpoint | None) -> None:
         self._repairing.discard(peer)
         if error is not None:
-            self._sent(peer, error, None)
+            self._on_snapshot_sent(peer, error, None)
 
     def _raise_alarm(self, peer: str, alarm: str, reason: str) -> None:
         if self._alarms.get(peer) != alarm:
@@ -196,7 +204,7 @@ class Replicas:
     @property
     def due(self) -> float | None:
         """The deadline for the next call to `step`, or None."""
-        return self._alive_due if self._receiving or self._need_snapshot else None
+        return self._heartbeat_due if self._receiving or self._need_snapshot else None
 
     def step(self, now: float) -> None:
         """Start any snapshots that are due, and send heartbeats. The leader calls this once per loop iteration."""
@@ -213,9 +221,9 @@ class Replicas:
             self._catching_up[peer] = _CatchUp(now)
             self._log.info("peer needs a snapshot", peer=peer)
             self._receiving.add(peer)
-            self._snapshots.send(peer, partial(self._sent, peer))
-        if now >= self._alive_due:
-            self._alive_due = now + self._heartbeat_s
+            self._snapshots.send(peer, partial(self._on_snapshot_sent, peer))
+        if now >= self._heartbeat_due:
+            self._heartbeat_due = now + self._heartbeat_s
             for peer, catch_up in self._catching_up.items():
                 if not catch_up.index and (offer := self._snapshots.offer_to(peer)) is not None:
                     catch_up.index, catch_up.snapshot_bytes = offer.index, sum(file.size_bytes for file in offer.files)
@@ -225,17 +233,17 @@ class Replicas:
     def _is_up_to_date(self, peer: str) -> bool:
         """Return whether a peer lags by no more than the entries that may be in flight."""
         wal = self._engine.wal
-        on_their_way = _UNDER_WAY_MIN + len(wal.entries) // 100
-        return self._engine.match_index(peer) >= max(wal.first_index, wal.last_index - on_their_way)
+        in_flight = _IN_FLIGHT_ALLOWANCE + len(wal.entries) // 100
+        return self._engine.match_index(peer) >= max(wal.first_index, wal.last_index - in_flight)
 
-    def _sent(self, peer: str, error: KvError | None, sent: Checkpoint | None) -> None:
+    def _on_snapshot_sent(self, peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
         self._receiving.discard(peer)
-        if sent is not None:
+        if checkpoint is not None:
             self._retry_at.pop(peer, None)
             if peer in self._catching_up:
-                self._catching_up[peer].index = sent.index
-            self._engine.set_next_index(peer, sent.index + 1)
-            self._log.info("snapshot sent", peer=peer, index=sent.index)
+                self._catching_up[peer].index = checkpoint.index
+            self._engine.set_next_index(peer, checkpoint.index + 1)
+            self._log.info("snapshot sent", peer=peer, index=checkpoint.index)
         else:
             self._log.warning("snapshot not sent", peer=peer, error=str(error))
             self._catching_up.pop(peer, None)
@@ -250,7 +258,7 @@ class Replicas:
     def set_members(self, names: Collection[str]) -> None:
         """Forget the peers that are not in `names`, and cancel their snapshots."""
         self._need_snapshot.intersection_update(names)
-        for by_peer in (self._catching_up, self._alarms, self._retry_at, self._expiring):
+        for by_peer in (self._catching_up, self._alarms, self._retry_at, self._temporary_alarms):
             for peer in by_peer.keys() - set(names):
                 del by_peer[peer]
         for peer in (self._receiving | self._repairing) - set(names):

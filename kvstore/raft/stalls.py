@@ -24,9 +24,9 @@ SYNC_STALL_S = 1.0
 # Syncs above `VERY_SLOW_S` must persist for `PERSISTENT_S`. Each counts for at most `STEP_S`, so several are needed.
 PERSISTENT_S, STEP_S = 3.0, 0.4
 # A disk counts as slow for this long without new evidence. The alert fires after one minute.
-REMEMBER_S = 300.0
+SLOW_DISK_TTL_S = 300.0
 # An entry that arrives during a sync waits for two syncs. The other factor of two is a margin for equally slow disks.
-SLOWER_MAX = 4
+SLOWDOWN_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
 FLUSH_STALL_S, SYNCS_PER_FLUSH = 10.0, 8
 # A node leaves consensus if a sync hangs for this long while the others continue without it, which bounds its unsynced
@@ -36,7 +36,7 @@ SYNC_HANG_S, UNSYNCED_ENTRIES_MAX = 10.0, 16
 FOLLOWER_STALL_S = 5.0
 
 
-class _Unsynced(Struct):
+class _UnsyncedEntry(Struct):
     """An entry that the leader has not synced. `peer_s` is how long each other voter took to acknowledge it."""
 
     index: int
@@ -55,54 +55,56 @@ class Stalls:
     def role_changed(self) -> None:
         self._compared_at = -math.inf
         self._faster_for_s: dict[str, float] = {}  # how long each voter has been much faster
-        self._unsynced: deque[_Unsynced] = deque()  # at most one for each unsynced entry
+        self._unsynced: deque[_UnsyncedEntry] = deque()  # at most one for each unsynced entry
         self._progress: dict[str, tuple[int, float]] = {}  # each peer's match index, and when it last changed
 
     def leader_delay(
-        self, now: float, last_index: int, durable_index: int, held: Mapping[str, int], sync_s: float
+        self, now: float, last_index: int, durable_index: int, match_indexes: Mapping[str, int], sync_s: float
     ) -> tuple[float, str]:
         """Compare the leader's disk with those of the voters in `match_indexes`.
 
         Return the leader's sync delay as a multiple of the acceptable delay, and the name of a voter that is
         persistently much faster than the leader's typical `sync_s`, or "".
         """
-        unsynced, delay, faster = self._unsynced, 0.0, ""
+        unsynced, delay, faster_peer = self._unsynced, 0.0, ""
         if sync_s <= VERY_SLOW_S:
             self._faster_for_s.clear()
         elif unsynced and unsynced[0].index <= durable_index:
             step_s, self._compared_at = min(STEP_S, now - self._compared_at), now
-            for peer in sorted(held):
-                limit_s = max(VERY_SLOW_S, SLOWER_MAX * unsynced[0].peer_s.get(peer, math.inf))
-                before_s = self._faster_for_s.get(peer, 0.0)
-                self._faster_for_s[peer] = before_s + step_s if sync_s > limit_s else before_s / 2
+            for peer in sorted(match_indexes):
+                limit_s = max(VERY_SLOW_S, SLOWDOWN_MAX * unsynced[0].peer_s.get(peer, math.inf))
+                previous_s = self._faster_for_s.get(peer, 0.0)
+                self._faster_for_s[peer] = previous_s + step_s if sync_s > limit_s else previous_s / 2
                 if self._faster_for_s[peer] > self._required_s:
-                    faster, self._slow_at, self._acceptable_s = peer, now, limit_s
+                    faster_peer, self._slow_at, self._acceptable_s = peer, now, limit_s
                     self._required_s *= 2
         while unsynced and unsynced[0].index <= durable_index:
             unsynced.popleft()
         if last_index > (unsynced[-1].index if unsynced else durable_index):
-            unsynced.append(_Unsynced(last_index, now, {}))
+            unsynced.append(_UnsyncedEntry(last_index, now, {}))
         for entry in unsynced:
             age_s = now - entry.appended_at
-            entry.peer_s = {peer: age_s for peer in held if held[peer] >= entry.index} | entry.peer_s
-            limit_s = max(SYNC_STALL_S, SLOWER_MAX * min(entry.peer_s.values(), default=math.inf))
+            entry.peer_s = {peer: age_s for peer in match_indexes if match_indexes[peer] >= entry.index} | entry.peer_s
+            limit_s = max(SYNC_STALL_S, SLOWDOWN_MAX * min(entry.peer_s.values(), default=math.inf))
             delay = max(delay, age_s / limit_s)
             if age_s > limit_s:
                 self._slow_at, self._acceptable_s = now, limit_s / 2  # the entry may have waited for two syncs
-        return delay, faster
+        return delay, faster_peer
 
     def update_alarm(self, now: float, sync_s: float, synced_at: float) -> bool:
         """Return whether a disk that was too slow for a leader is still slow. Each slow sync extends the alarm."""
-        if now - self._slow_at > REMEMBER_S:
+        if now - self._slow_at > SLOW_DISK_TTL_S:
             self._acceptable_s, self._required_s = math.inf, PERSISTENT_S
         if is_slow := sync_s > self._acceptable_s:
             self._slow_at = max(self._slow_at, synced_at)
         return is_slow
 
-    def stalled_followers(self, now: float, commit_index: int, held: Mapping[str, int]) -> list[str]:
+    def stalled_followers(self, now: float, commit_index: int, match_indexes: Mapping[str, int]) -> list[str]:
         """Return the followers that are behind the commit index and are not making progress."""
-        before, self._progress = self._progress, {}
-        for peer, index in held.items():
+        previous, self._progress = self._progress, {}
+        for peer, index in match_indexes.items():
             if index < commit_index:
-                self._progress[peer] = before[peer] if peer in before and before[peer][0] == index else (index, now)
+                self._progress[peer] = (
+                    previous[peer] if peer in previous and previous[peer][0] == index else (index, now)
+                )
         return sorted(peer for peer, (_, since) in self._progress.items() if now - since > FOLLOWER_STALL_S)

@@ -8,17 +8,17 @@ from collections.abc import Callable
 from kvstore.system.env import Environment, Timer
 
 # The iteration that sets the timer has just handled everything that was overdue, so there is no need to wake sooner.
-SOONEST_S = 0.001
+DELAY_MIN_S = 0.001
 
 
 class ResettableTimer:
-    __slots__ = ("_fires_at", "_env", "_timer", "_wake")
+    __slots__ = ("_env", "_fires_at", "_timer", "_wake")
 
     def __init__(self, env: Environment, wake: Callable[[], None]) -> None:
         self._env = env
         self._wake = wake
         self._timer: Timer | None = None
-        self._at = 0.0
+        self._fires_at = 0.0
 
     def set(self, due: float) -> None:
         """Wake the node no later than `due`, in monotonic seconds. Infinity means that nothing is due.
@@ -27,15 +27,15 @@ class ResettableTimer:
         on every message, which is how often most deadlines move.
         """
         if self._timer is not None:
-            if self._at <= due:
+            if self._fires_at <= due:
                 return
             self._timer.cancel()
             self._timer = None
         if due == math.inf:
             return
         now = self._env.clock.monotonic()
-        self._at = max(due, now + SOONEST_S)
-        self._timer = self._env.scheduler.call_later(self._at - now, self._fire)
+        self._fires_at = max(due, now + DELAY_MIN_S)
+        self._timer = self._env.scheduler.call_later(self._fires_at - now, self._fire)
 
     def _fire(self) -> None:
         self._timer = None

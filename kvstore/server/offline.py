@@ -24,7 +24,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id, restored_bootstrap_hash
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
-from kvstore.raft.preflight import checked
+from kvstore.raft.preflight import open_checked
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.assembly import EXTENSION, open_machine, open_read_only
@@ -247,8 +247,8 @@ def _fill(
 
 @contextmanager
 def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
-    """Like `checked`, but the log can be written."""
-    with checked(files, data_dir, partial(open_read_only, open_storage)) as (_, machine):
+    """Like `open_checked`, but the log can be written."""
+    with open_checked(files, data_dir, partial(open_read_only, open_storage)) as (_, machine):
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index if machine else 0)
         try:
             yield wal, machine
@@ -360,7 +360,7 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.meta()
         directory.check(meta.name)  # raises if the log is missing
-        with checked(files, data_dir, partial(open_read_only, open_storage)) as (wal, machine):
+        with open_checked(files, data_dir, partial(open_read_only, open_storage)) as (wal, machine):
             state: dict[str, int | str] = {"applied_index": 0} if machine is None else machine.describe(digest)
             if machine is not None:
                 try:

@@ -23,7 +23,7 @@ from kvstore.raft.membership.changes import Changes
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
-from kvstore.raft.proposals import Proposals, _refuse
+from kvstore.raft.proposals import Proposals, _reject
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from kvstore.server.assembly import open_machine
@@ -777,7 +777,7 @@ def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyP
 
 def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = running()
-    monkeypatch.setattr(Proposals, "appended", lambda self, _entries: _refuse(self._queue))
+    monkeypatch.setattr(Proposals, "appended", lambda self, _entries: _reject(self._queue))
     cluster.propose(cluster.nodes["a"], "four")
     with violates("responses", "refuses an entry for good"):
         cluster.time.advance(0.1)

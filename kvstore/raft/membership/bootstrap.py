@@ -142,14 +142,14 @@ class Bootstrap:
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        refusal = self.judge(identity)
-        if refusal is None and self._node_ids.get(identity.name) != identity.node_id:
+        rejection = self.judge(identity)
+        if rejection is None and self._node_ids.get(identity.name) != identity.node_id:
             self._node_ids[identity.name] = identity.node_id
             for name in self._peers:
                 self.peer_up(name)
-        if refusal is None:
+        if rejection is None:
             self._conflicts.pop(identity.name, None)
-        return refusal
+        return rejection
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
         if identity.name in self._peers:
@@ -201,7 +201,7 @@ class _BootstrapTransport(Transport):
         self._bootstrap = bootstrap
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
-        refusal = super().judge(connection, hello)
-        if refusal is not None and refusal[0] in ("wrong_cluster", "unavailable"):
+        rejection = super().judge(connection, hello)
+        if rejection is not None and rejection[0] in ("wrong_cluster", "unavailable"):
             self._bootstrap.on_cluster_mismatch(hello.identity)
-        return refusal
+        return rejection

@@ -19,7 +19,7 @@ from kvstore.system.env import Files
 BLOCK_BYTES = 4 * CHUNK_BYTES
 
 
-def take(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Offer:
+def take_snapshot(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Offer:
     """Write a checkpoint to `path`, and return an offer that describes it. On error, remove `path`."""
     try:
         checkpoint = machine.checkpoint(path)
@@ -40,11 +40,11 @@ def take(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Of
 def describe(files: Files, path: str, name: str) -> FileInfo:
     """Return a file's size and checksum. Reads may be served from the page cache."""
     with closing(files.open(f"{path}/{name}")) as file:
-        size, at, crc = file.size(), 0, 0
-        while at < size:
-            data = file.read_at(at, BLOCK_BYTES)
+        size, offset, crc = file.size(), 0, 0
+        while offset < size:
+            data = file.read_at(offset, BLOCK_BYTES)
             if not data:
                 break
             crc = google_crc32c.extend(crc, data)
-            at += len(data)
-    return FileInfo(name, at, crc)
+            offset += len(data)
+    return FileInfo(name, offset, crc)

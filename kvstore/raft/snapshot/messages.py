@@ -112,7 +112,7 @@ def decode(body: bytes) -> Message | Chunk:
     return message
 
 
-def is_whole(chunk: Chunk) -> bool:
+def is_intact(chunk: Chunk) -> bool:
     return bool(google_crc32c.value(chunk.data) == chunk.crc32c)
 
 

@@ -34,11 +34,11 @@ from kvstore.system.env import Environment, File, Log
 from kvstore.system.timing.countdown import Countdown
 
 # Applies backpressure when the disk is slower than the network, which bounds memory use.
-WAITING_BYTES_MAX = 4 * 1024 * 1024
+BUFFERED_BYTES_MAX = 4 * 1024 * 1024
 # Sync incrementally, because syncing a gigabyte at the end would stall any log on the same disk for seconds.
 SYNC_BYTES = 2 * 1024 * 1024
 # How long a partial snapshot is kept. The sender stops trying to reconnect after about 20 s.
-KEPT_S = 60.0
+RESUME_TIMEOUT_S = 60.0
 # A node cannot install a snapshot during a flush or a threaded sync, and retrying is far cheaper than resending. After
 # 10 s, which is longer than a normal flush, the error is reported to the sender.
 INSTALL_RETRY_S = 0.2
@@ -51,7 +51,7 @@ class SnapshotHandler(Protocol):
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         """Return None to accept the offered snapshot, or an error to reject it."""
 
-    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+    def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         """Return whether the node already has this data, in which case the transfer is skipped and succeeds."""
 
     def snapshot_received(
@@ -70,36 +70,36 @@ class Worker:
     def __init__(self, env: Environment) -> None:
         self._env = env
         # Bounded by the callers, which queue one task per stream for chunks, and one per phase of a snapshot.
-        self._waiting: deque[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]]] = deque()
+        self._tasks: deque[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]]] = deque()
         self.is_busy = False
         self._idle: asyncio.Event | None = None
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        self._waiting.append((work, done))
-        self._next()
+        self._tasks.append((work, done))
+        self._run_next()
 
-    def _next(self) -> None:
+    def _run_next(self) -> None:
         if self.is_busy:
             return
-        if not self._waiting:
+        if not self._tasks:
             if self._idle is not None:
                 self._idle.set()
             return
         self.is_busy = True
-        work, done = self._waiting.popleft()
+        work, done = self._tasks.popleft()
 
-        def worked(result: Any, error: BaseException | None) -> None:
+        def on_done(result: Any, error: BaseException | None) -> None:
             self.is_busy = False
             try:
                 done(result, error)
             finally:
-                self._next()
+                self._run_next()
 
-        self._env.scheduler.run_in_thread(work, worked)
+        self._env.scheduler.run_in_thread(work, on_done)
 
     async def finish(self) -> None:
         """Wait until no work is left."""
-        while self.is_busy or self._waiting:
+        while self.is_busy or self._tasks:
             self._idle = asyncio.Event()
             await self._idle.wait()
 
@@ -108,10 +108,10 @@ class _State(Enum):
     RECEIVING = "receiving"
     VERIFYING = "verifying"
     INSTALLING = "installing"
-    OVER = "over"
+    FINISHED = "over"
 
 
-class _Partial(Struct, eq=False):
+class _Transfer(Struct, eq=False):
     """An incoming snapshot. While a task is running, the worker thread owns its positions and files."""
 
     peer: str
@@ -120,7 +120,7 @@ class _Partial(Struct, eq=False):
     positions: list[int]
     countdown: Countdown
     state: _State = _State.RECEIVING
-    inbound: _Inbound | None = None
+    inbound: _InboundStream | None = None
     chunks: list[Chunk] = []
     waiting_bytes: int = 0
     unsynced: set[int] = set()  # indexes into `offer.files`
@@ -142,30 +142,30 @@ class SnapshotReceiver:
         directory: StateDirectory,
         handler: SnapshotHandler,
         log: Log,
-        kept_s: float = KEPT_S,
+        resume_timeout_s: float = RESUME_TIMEOUT_S,
     ) -> None:
         """Create a receiver that keeps a partial snapshot for `resume_timeout_s` after its sender disconnects."""
-        self._kept_s = kept_s
+        self._resume_timeout_s = resume_timeout_s
         self._env = env
         self._inspect = inspect
         self._directory = directory
         self._handler = handler
         self._log = log
         self._worker = Worker(env)
-        self._partial: _Partial | None = None
-        self._installed = ""  # the last installed snapshot, in case its sender missed the result
+        self._transfer: _Transfer | None = None
+        self._installed_id = ""  # the last installed snapshot, in case its sender missed the result
         self._is_stopped = False
 
-    def accept(self, peer: str) -> _Inbound:
+    def accept(self, peer: str) -> _InboundStream:
         """Return the handler for a stream on which a peer sends a snapshot."""
-        return _Inbound(self, peer)
+        return _InboundStream(self, peer)
 
     def stop(self) -> None:
         """Stop receiving. Any partial snapshot is removed at the next startup."""
         self._is_stopped = True
-        partial = self._partial
-        if partial is not None:
-            self._forget(partial, Unavailable("this node is stopping", code="shutting_down"))
+        transfer = self._transfer
+        if transfer is not None:
+            self._close(transfer, Unavailable("this node is stopping", code="shutting_down"))
 
     async def finish(self) -> None:
         """Wait for the worker thread to become idle. Call `stop` first."""
@@ -174,300 +174,312 @@ class SnapshotReceiver:
     @property
     def is_active(self) -> bool:
         """Whether a snapshot is being received or cleaned up."""
-        return self._partial is not None or self._worker.is_busy
+        return self._transfer is not None or self._worker.is_busy
 
     @property
     def progress(self) -> tuple[int, int]:
         """The (written, total) bytes of the incoming snapshot, or (0, 0)."""
-        partial = self._partial
-        return (sum(partial.positions), partial.offer.size_bytes) if partial is not None else (0, 0)
+        transfer = self._transfer
+        return (sum(transfer.positions), transfer.offer.size_bytes) if transfer is not None else (0, 0)
 
     # --- messages from the sender -------------------------------------------------------------------------------------
 
-    def offered(self, inbound: _Inbound, offer: Offer) -> None:
+    def offer_received(self, inbound: _InboundStream, offer: Offer) -> None:
         if self._is_stopped:
-            inbound.break_off(Unavailable("this node is stopping", code="shutting_down"))
+            inbound.abort(Unavailable("this node is stopping", code="shutting_down"))
             return
         # The node may already have it, for example after a crash mid-install. An error would make the sender back off.
-        if offer.id == self._installed or self._handler.snapshot_held(offer.checkpoint):
+        if offer.id == self._installed_id or self._handler.is_snapshot_redundant(offer.checkpoint):
             inbound.send(Done())
             return
-        partial = self._partial
-        if partial is not None and partial.state is not _State.RECEIVING:
+        transfer = self._transfer
+        if transfer is not None and transfer.state is not _State.RECEIVING:
             # Prefer the snapshot that has fully arrived. The sender will retry.
-            inbound.break_off(Unavailable("another snapshot is being installed", code="unavailable"))
+            inbound.abort(Unavailable("another snapshot is being installed", code="unavailable"))
             return
-        refusal = self._handler.snapshot_offered(inbound.peer, offer.checkpoint)
-        if refusal is not None:
-            inbound.send(Done(refusal.code, refusal.message))
+        rejection = self._handler.snapshot_offered(inbound.peer, offer.checkpoint)
+        if rejection is not None:
+            inbound.send(Done(rejection.code, rejection.message))
             return
-        if partial is not None and (partial.peer, partial.offer) == (inbound.peer, offer):
-            self._resume(partial, inbound)
+        if transfer is not None and (transfer.peer, transfer.offer) == (inbound.peer, offer):
+            self._resume(transfer, inbound)
             return
-        if partial is not None:
-            self._discard(partial, Unavailable("superseded by a newer snapshot", code="unavailable"))
-        self._begin(inbound, offer)
+        if transfer is not None:
+            self._discard(transfer, Unavailable("superseded by a newer snapshot", code="unavailable"))
+        self._start(inbound, offer)
 
-    def _begin(self, inbound: _Inbound, offer: Offer) -> None:
+    def _start(self, inbound: _InboundStream, offer: Offer) -> None:
         countdown = Countdown(self._env.scheduler.call_later)
         positions = [0] * len(offer.files)
-        partial = self._partial = _Partial(inbound.peer, offer, self._directory.new(), positions, countdown)
-        partial.inbound = inbound
-        inbound.partial = partial
-        self._log.info("receiving a snapshot", sender=partial.peer, index=offer.index, size_bytes=offer.size_bytes)
-        partial.is_writing = True
-        self._worker.run(lambda: self._prepare(partial), lambda _, error: self._written(partial, error))
+        transfer = self._transfer = _Transfer(inbound.peer, offer, self._directory.new(), positions, countdown)
+        transfer.inbound = inbound
+        inbound.transfer = transfer
+        self._log.info("receiving a snapshot", sender=transfer.peer, index=offer.index, size_bytes=offer.size_bytes)
+        transfer.is_writing = True
+        self._worker.run(lambda: self._prepare(transfer), lambda _, error: self._on_written(transfer, error))
 
-    def _resume(self, partial: _Partial, inbound: _Inbound) -> None:
-        partial.countdown.stop()
-        if partial.inbound is not None:
-            partial.inbound.break_off(Unavailable("the sender reconnected on another stream", code="closed"))
-        partial.inbound = inbound
-        inbound.partial = partial
-        if not partial.is_writing:
-            inbound.send(Want(tuple(partial.positions)))
+    def _resume(self, transfer: _Transfer, inbound: _InboundStream) -> None:
+        transfer.countdown.stop()
+        if transfer.inbound is not None:
+            transfer.inbound.abort(Unavailable("the sender reconnected on another stream", code="closed"))
+        transfer.inbound = inbound
+        inbound.transfer = transfer
+        if not transfer.is_writing:
+            inbound.send(Want(tuple(transfer.positions)))
         # Otherwise, `_on_written` sends it once the positions are known.
 
-    def chunk_received(self, partial: _Partial, chunk: Chunk) -> None:
-        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
-            self._out_of_order(partial, "Chunk")
+    def chunk_received(self, transfer: _Transfer, chunk: Chunk) -> None:
+        if transfer.state is not _State.RECEIVING or not transfer.inbound or not transfer.inbound.has_sent_want:
+            self._reject_unexpected(transfer, "Chunk")
             return
-        partial.chunks.append(chunk)
-        partial.waiting_bytes += len(chunk.data)
-        if partial.waiting_bytes >= WAITING_BYTES_MAX:
-            partial.inbound.pause()
-        self._write(partial)
+        transfer.chunks.append(chunk)
+        transfer.waiting_bytes += len(chunk.data)
+        if transfer.waiting_bytes >= BUFFERED_BYTES_MAX:
+            transfer.inbound.pause()
+        self._write(transfer)
 
-    def end_received(self, partial: _Partial) -> None:
-        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
-            self._out_of_order(partial, "End")
+    def end_received(self, transfer: _Transfer) -> None:
+        if transfer.state is not _State.RECEIVING or not transfer.inbound or not transfer.inbound.has_sent_want:
+            self._reject_unexpected(transfer, "End")
             return
-        partial.inbound.has_ended = True
-        self._verify_when_written(partial)
+        transfer.inbound.has_ended = True
+        self._verify_when_written(transfer)
 
-    def _out_of_order(self, partial: _Partial, what: str) -> None:
-        if partial.inbound is not None:
-            partial.inbound.break_off(
-                Refused(f"unexpected {what} message while {partial.state.value}", code="malformed_frame")
+    def _reject_unexpected(self, transfer: _Transfer, message_type: str) -> None:
+        if transfer.inbound is not None:
+            transfer.inbound.abort(
+                Refused(f"unexpected {message_type} message while {transfer.state.value}", code="malformed_frame")
             )
 
-    def stream_lost(self, inbound: _Inbound) -> None:
-        partial = inbound.partial
-        if partial is None or partial.inbound is not inbound:
+    def stream_lost(self, inbound: _InboundStream) -> None:
+        transfer = inbound.transfer
+        if transfer is None or transfer.inbound is not inbound:
             return
-        partial.inbound = None
-        if partial.state is _State.RECEIVING and not self._is_stopped:
-            partial.countdown.start(self._kept_s, self._given_up, partial)
+        transfer.inbound = None
+        if transfer.state is _State.RECEIVING and not self._is_stopped:
+            transfer.countdown.start(self._resume_timeout_s, self._on_resume_timeout, transfer)
 
-    def _given_up(self, partial: _Partial) -> None:
-        self._discard(partial, Unavailable("the sender did not reconnect", code="timeout"))
+    def _on_resume_timeout(self, transfer: _Transfer) -> None:
+        self._discard(transfer, Unavailable("the sender did not reconnect", code="timeout"))
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def _prepare(self, partial: _Partial) -> None:
+    def _prepare(self, transfer: _Transfer) -> None:
         """Create and preallocate the files, so that a full disk is detected early. Runs in a thread."""
         files = self._env.files
-        files.make_dirs(partial.path)
-        for info in partial.offer.files:
-            with closing(files.open(f"{partial.path}/{info.name}", create=True)) as file:
+        files.make_dirs(transfer.path)
+        for info in transfer.offer.files:
+            with closing(files.open(f"{transfer.path}/{info.name}", create=True)) as file:
                 if info.size_bytes:
                     file.allocate(info.size_bytes)
 
-    def _write(self, partial: _Partial) -> None:
-        if partial.is_writing or not partial.chunks:
+    def _write(self, transfer: _Transfer) -> None:
+        if transfer.is_writing or not transfer.chunks:
             return
-        partial.is_writing = True
-        chunks, partial.chunks = partial.chunks, []
-        self._worker.run(lambda: self._write_chunks(partial, chunks), lambda _, error: self._written(partial, error))
+        transfer.is_writing = True
+        chunks, transfer.chunks = transfer.chunks, []
+        self._worker.run(
+            lambda: self._write_chunks(transfer, chunks), lambda _, error: self._on_written(transfer, error)
+        )
 
-    def _write_chunks(self, partial: _Partial, chunks: list[Chunk]) -> None:
+    def _write_chunks(self, transfer: _Transfer, chunks: list[Chunk]) -> None:
         """Write chunks and advance `positions`. Runs in a thread.
 
         Raises `Unavailable` if a chunk is damaged or was not requested, or OSError if the disk fails.
         """
-        file, number = None, -1
+        file, file_index = None, -1
         try:
             for chunk in chunks:
-                if not wire.is_whole(chunk):
+                if not wire.is_intact(chunk):
                     raise Unavailable("a chunk was damaged in transit", code="unavailable")
                 if (
-                    chunk.file >= len(partial.positions)
-                    or chunk.offset != partial.positions[chunk.file]
-                    or chunk.offset + len(chunk.data) > partial.offer.files[chunk.file].size_bytes
+                    chunk.file >= len(transfer.positions)
+                    or chunk.offset != transfer.positions[chunk.file]
+                    or chunk.offset + len(chunk.data) > transfer.offer.files[chunk.file].size_bytes
                 ):
                     raise Unavailable("received a chunk that was not requested", code="unavailable")
-                if chunk.file != number:
+                if chunk.file != file_index:
                     if file is not None:
                         file.close()
-                    number, file = chunk.file, self._open(partial, chunk.file)
+                    file_index, file = chunk.file, self._open(transfer, chunk.file)
                 assert file is not None
                 file.write_at(chunk.offset, [chunk.data])
-                partial.positions[number] += len(chunk.data)
-                partial.unsynced.add(number)
-                partial.unsynced_bytes += len(chunk.data)
-                if partial.unsynced_bytes >= SYNC_BYTES:
-                    self._sync_written(partial)
+                transfer.positions[file_index] += len(chunk.data)
+                transfer.unsynced.add(file_index)
+                transfer.unsynced_bytes += len(chunk.data)
+                if transfer.unsynced_bytes >= SYNC_BYTES:
+                    self._sync_written(transfer)
         finally:
             if file is not None:
                 file.close()
 
-    def _sync_written(self, partial: _Partial) -> None:
-        for number in sorted(partial.unsynced):
-            with closing(self._open(partial, number)) as file:
+    def _sync_written(self, transfer: _Transfer) -> None:
+        for file_index in sorted(transfer.unsynced):
+            with closing(self._open(transfer, file_index)) as file:
                 file.sync()
-        partial.unsynced.clear()
-        partial.unsynced_bytes = 0
+        transfer.unsynced.clear()
+        transfer.unsynced_bytes = 0
 
-    def _open(self, partial: _Partial, number: int) -> File:
-        return self._env.files.open(f"{partial.path}/{partial.offer.files[number].name}")
+    def _open(self, transfer: _Transfer, file_index: int) -> File:
+        return self._env.files.open(f"{transfer.path}/{transfer.offer.files[file_index].name}")
 
-    def _written(self, partial: _Partial, error: BaseException | None) -> None:
-        partial.is_writing = False
-        if partial.state is _State.OVER:
+    def _on_written(self, transfer: _Transfer, error: BaseException | None) -> None:
+        transfer.is_writing = False
+        if transfer.state is _State.FINISHED:
             return
-        inbound = partial.inbound
+        inbound = transfer.inbound
         if isinstance(error, Unavailable):
             # The earlier chunks were written, and the sender will reconnect to send the rest.
-            partial.drop_chunks()
+            transfer.drop_chunks()
             if inbound is not None and inbound.has_sent_want:
-                inbound.break_off(error)
+                inbound.abort(error)
                 return
         elif error is not None:
-            self._failed(partial, error)
+            self._fail(transfer, error)
             return
-        partial.waiting_bytes = sum(len(chunk.data) for chunk in partial.chunks)
-        self._write(partial)  # even if the stream has closed, so that they need not be resent
+        transfer.waiting_bytes = sum(len(chunk.data) for chunk in transfer.chunks)
+        self._write(transfer)  # even if the stream has closed, so that they need not be resent
         if inbound is None:
             return
         if not inbound.has_sent_want:
-            if not partial.is_writing:
-                inbound.send(Want(tuple(partial.positions)))
+            if not transfer.is_writing:
+                inbound.send(Want(tuple(transfer.positions)))
             return
-        if partial.waiting_bytes < WAITING_BYTES_MAX:
+        if transfer.waiting_bytes < BUFFERED_BYTES_MAX:
             inbound.resume()
-        self._verify_when_written(partial)
+        self._verify_when_written(transfer)
 
     # --- verifying ----------------------------------------------------------------------------------------------------
 
-    def _verify_when_written(self, partial: _Partial) -> None:
-        inbound = partial.inbound
-        if inbound is None or not inbound.has_ended or partial.is_writing or partial.chunks:
+    def _verify_when_written(self, transfer: _Transfer) -> None:
+        inbound = transfer.inbound
+        if inbound is None or not inbound.has_ended or transfer.is_writing or transfer.chunks:
             return
-        if partial.state is _State.RECEIVING:
-            partial.state = _State.VERIFYING
-            self._worker.run(lambda: self._verify(partial), lambda bad, error: self._verified(partial, bad, error))
+        if transfer.state is _State.RECEIVING:
+            transfer.state = _State.VERIFYING
+            self._worker.run(
+                lambda: self._verify(transfer), lambda damaged, error: self._on_verified(transfer, damaged, error)
+            )
 
-    def _verify(self, partial: _Partial) -> list[int]:
+    def _verify(self, transfer: _Transfer) -> list[int]:
         """Sync all files, and return the indexes of those that do not match the offer. Runs in a thread."""
-        files, bad = self._env.files, []
-        for number, info in enumerate(partial.offer.files):
-            with closing(self._open(partial, number)) as file:
+        files, damaged = self._env.files, []
+        for file_index, info in enumerate(transfer.offer.files):
+            with closing(self._open(transfer, file_index)) as file:
                 file.sync()
-            if describe(files, partial.path, info.name) != info:
-                bad.append(number)
-        files.sync_dir(partial.path)
-        return bad
+            if describe(files, transfer.path, info.name) != info:
+                damaged.append(file_index)
+        files.sync_dir(transfer.path)
+        return damaged
 
-    def _verified(self, partial: _Partial, bad: list[int] | None, error: BaseException | None) -> None:
-        if partial.state is _State.OVER:
+    def _on_verified(self, transfer: _Transfer, damaged: list[int] | None, error: BaseException | None) -> None:
+        if transfer.state is _State.FINISHED:
             return
         if error is not None:
-            self._failed(partial, error)
+            self._fail(transfer, error)
             return
-        if bad:
-            names = [partial.offer.files[number].name for number in bad]
-            self._log.warning("refetching damaged snapshot files", sender=partial.peer, files=names)
-            for number in bad:
-                partial.positions[number] = 0
-            partial.state = _State.RECEIVING
-            inbound = partial.inbound
+        if damaged:
+            names = [transfer.offer.files[file_index].name for file_index in damaged]
+            self._log.warning("refetching damaged snapshot files", sender=transfer.peer, files=names)
+            for file_index in damaged:
+                transfer.positions[file_index] = 0
+            transfer.state = _State.RECEIVING
+            inbound = transfer.inbound
             if inbound is None:  # the stream has closed, so wait for the sender to reconnect
-                partial.countdown.start(self._kept_s, self._given_up, partial)
+                transfer.countdown.start(self._resume_timeout_s, self._on_resume_timeout, transfer)
             else:
                 inbound.has_ended = False
-                inbound.send(Want(tuple(partial.positions)))
+                inbound.send(Want(tuple(transfer.positions)))
             return
         self._worker.run(
-            lambda: self._inspect(partial.path), lambda found, error: self._inspected(partial, found, error)
+            lambda: self._inspect(transfer.path),
+            lambda checkpoint, error: self._on_inspected(transfer, checkpoint, error),
         )
 
-    def _inspected(self, partial: _Partial, found: Checkpoint | None, error: BaseException | None) -> None:
-        if partial.state is _State.OVER:
+    def _on_inspected(self, transfer: _Transfer, checkpoint: Checkpoint | None, error: BaseException | None) -> None:
+        if transfer.state is _State.FINISHED:
             return
-        if error is None and found != partial.offer.checkpoint:
+        if error is None and checkpoint != transfer.offer.checkpoint:
             error = InternalError("the snapshot does not match its offer", code="state_damaged")
         if error is not None:
-            self._failed(partial, error)
+            self._fail(transfer, error)
             return
-        partial.state = _State.INSTALLING
-        self._request_install(partial)
+        transfer.state = _State.INSTALLING
+        self._request_install(transfer)
 
-    def _request_install(self, partial: _Partial) -> None:
-        partial.install_attempts += 1
+    def _request_install(self, transfer: _Transfer) -> None:
+        transfer.install_attempts += 1
         self._handler.snapshot_received(
-            partial.peer, partial.offer.checkpoint, partial.path, lambda refusal: self._install_ended(partial, refusal)
+            transfer.peer,
+            transfer.offer.checkpoint,
+            transfer.path,
+            lambda rejection: self._on_install_done(transfer, rejection),
         )
 
-    def _install_ended(self, partial: _Partial, refusal: KvError | None) -> None:
-        assert partial.state in (_State.INSTALLING, _State.OVER), "no install is in progress"
-        if partial.state is _State.OVER:
+    def _on_install_done(self, transfer: _Transfer, rejection: KvError | None) -> None:
+        assert transfer.state in (_State.INSTALLING, _State.FINISHED), "no install is in progress"
+        if transfer.state is _State.FINISHED:
             return  # the receiver has been stopped
-        if refusal is not None and refusal.code == "unavailable" and partial.install_attempts < INSTALL_ATTEMPTS_MAX:
-            partial.countdown.start(INSTALL_RETRY_S, self._request_install, partial)
+        if (
+            rejection is not None
+            and rejection.code == "unavailable"
+            and transfer.install_attempts < INSTALL_ATTEMPTS_MAX
+        ):
+            transfer.countdown.start(INSTALL_RETRY_S, self._request_install, transfer)
             return
-        if refusal is None:
-            self._installed = partial.offer.id
-        self._end(partial, refusal)
+        if rejection is None:
+            self._installed_id = transfer.offer.id
+        self._end(transfer, rejection)
 
     # --- completion and cleanup ---------------------------------------------------------------------------------------
 
-    def _failed(self, partial: _Partial, error: BaseException) -> None:
+    def _fail(self, transfer: _Transfer, error: BaseException) -> None:
         if not isinstance(error, KvError):
             code = "storage_failed" if isinstance(error, OSError) else "state_damaged"
             error = InternalError(f"could not receive the snapshot: {error}", code=code)
-        self._log.error("a snapshot could not be received", sender=partial.peer, code=error.code, reason=str(error))
-        self._end(partial, error)
+        self._log.error("a snapshot could not be received", sender=transfer.peer, code=error.code, reason=str(error))
+        self._end(transfer, error)
 
-    def _end(self, partial: _Partial, error: KvError | None) -> None:
+    def _end(self, transfer: _Transfer, error: KvError | None) -> None:
         """Send the final result to the sender, and clean up."""
-        inbound, partial.inbound = partial.inbound, None
+        inbound, transfer.inbound = transfer.inbound, None
         if inbound is not None:
-            inbound.partial = None
+            inbound.transfer = None
             inbound.send(Done(error.code, error.message) if error else Done())
-        self._discard(partial, None)
+        self._discard(transfer, None)
 
-    def _discard(self, partial: _Partial, error: KvError | None) -> None:
+    def _discard(self, transfer: _Transfer, error: KvError | None) -> None:
         """Close the transfer and remove its directory or, after an install, the previous state."""
-        self._forget(partial, error)
+        self._close(transfer, error)
         if self._is_stopped:
             return
         leftovers = self._directory.leftovers()
 
-        def removed(_: None, error: BaseException | None) -> None:
+        def on_removed(_: None, error: BaseException | None) -> None:
             if error is not None:
                 self._log.warning("could not remove leftover files; will retry at the next start", error=str(error))
 
-        self._worker.run(lambda: self._directory.remove_leftovers(leftovers), removed)
+        self._worker.run(lambda: self._directory.remove_leftovers(leftovers), on_removed)
 
-    def _forget(self, partial: _Partial, error: KvError | None) -> None:
-        partial.state = _State.OVER
-        partial.drop_chunks()
-        partial.countdown.stop()
-        if partial.inbound is not None and error is not None:
-            partial.inbound.break_off(error)
-        partial.inbound = None
-        self._directory.release(partial.path)
-        if self._partial is partial:
-            self._partial = None
+    def _close(self, transfer: _Transfer, error: KvError | None) -> None:
+        transfer.state = _State.FINISHED
+        transfer.drop_chunks()
+        transfer.countdown.stop()
+        if transfer.inbound is not None and error is not None:
+            transfer.inbound.abort(error)
+        transfer.inbound = None
+        self._directory.release(transfer.path)
+        if self._transfer is transfer:
+            self._transfer = None
 
 
-class _Inbound:
+class _InboundStream:
     """The `StreamHandler` of a stream on which a peer sends us a snapshot."""
 
     def __init__(self, receiver: SnapshotReceiver, peer: str) -> None:
         self._receiver = receiver
         self.peer = peer
-        self.partial: _Partial | None = None
+        self.transfer: _Transfer | None = None
         self.has_sent_want = False
         self.has_ended = False
         self._stream: Connection | None = None
@@ -479,17 +491,17 @@ class _Inbound:
         try:
             message = wire.decode(body)
         except Refused as error:
-            self.break_off(error)
+            self.abort(error)
             return
-        partial = self.partial
-        if partial is None and isinstance(message, Offer):
-            self._receiver.offered(self, message)
-        elif partial is not None and isinstance(message, Chunk):
-            self._receiver.chunk_received(partial, message)
-        elif partial is not None and isinstance(message, End):
-            self._receiver.end_received(partial)
-        elif partial is not None or isinstance(message, (Want, Done)):
-            self.break_off(Refused(f"unexpected {type(message).__name__} message", code="malformed_frame"))
+        transfer = self.transfer
+        if transfer is None and isinstance(message, Offer):
+            self._receiver.offer_received(self, message)
+        elif transfer is not None and isinstance(message, Chunk):
+            self._receiver.chunk_received(transfer, message)
+        elif transfer is not None and isinstance(message, End):
+            self._receiver.end_received(transfer)
+        elif transfer is not None or isinstance(message, (Want, Done)):
+            self.abort(Refused(f"unexpected {type(message).__name__} message", code="malformed_frame"))
         # Ignore anything else: it was in flight when the transfer ended.
 
     def drained(self) -> None:
@@ -506,10 +518,10 @@ class _Inbound:
             self._stream.send(wire.encode(message))
             self._stream.flush()
 
-    def break_off(self, error: KvError) -> None:
+    def abort(self, error: KvError) -> None:
         """Close the stream with an error. The sender may reconnect."""
         if self._stream is not None:
-            self._stream.close(error, tell=True)
+            self._stream.close(error, notify_peer=True)
 
     def pause(self) -> None:
         if self._stream is not None:

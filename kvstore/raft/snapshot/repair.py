@@ -54,7 +54,7 @@ class SnapshotRequests:
 
     def __init__(self, roster: Roster, transport: Transport, receiver: SnapshotReceiver) -> None:
         self._roster, self._transport, self._receiver = roster, transport, receiver
-        self._asked = self._sender = ""
+        self._last_target = self._sender = ""
         self.reset_backoff()
 
     def reset_backoff(self) -> None:
@@ -64,12 +64,12 @@ class SnapshotRequests:
         """Send one round of requests. Call it every `TURN_MIN_S`."""
         roster = self._roster
         peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
-        peers, asked = list(filter(self._transport.connected, peers)), ""
+        peers, target = list(filter(self._transport.connected, peers)), ""
         if wants_snapshot and peers and now >= self._turn_ends_at and not self._receiver.is_active:
-            asked = self._asked = next((peer for peer in peers if peer > self._asked), peers[0])
+            target = self._last_target = next((peer for peer in peers if peer > self._last_target), peers[0])
             self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
         for peer in peers:  # all but the target get an unreachable index, so they only raise an alarm
-            request = messages.SnapshotRequest(0, min_index if peer == asked else messages.NUMBER_MAX - 1)
+            request = messages.SnapshotRequest(0, min_index if peer == target else messages.NUMBER_MAX - 1)
             self._transport.send(peer, messages.encode(request))
 
     def check_offer(self, peer: str, checkpoint: Checkpoint, min_index: int) -> KvError | None:
@@ -102,14 +102,14 @@ class Repair:
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", read_only=True)
         self._first_index = max(1, wal.first_index)
         saved = SavedMembers(files, data_dir).applied
-        known = wal.member_entries, saved.members, (saved.term, saved.index), config.members
-        members, at = newest_configuration(*known)
+        sources = wal.member_entries, saved.members, (saved.term, saved.index), config.members
+        members, members_at = newest_configuration(*sources)
         self._advice = damage_advice(data_dir)
         if self._first_index == 1:
             self._advice = (
                 f"The log contains every entry: stop this node, move {data_dir}/state away, and start it again"
             )
-        elif not config.listen_address or (at != (0, 0) and len(members.members) == 1):
+        elif not config.listen_address or (members_at != (0, 0) and len(members.members) == 1):
             self._advice = (
                 "This node has the only copy, so you need to restore a backup. Nothing was deleted; first preserve "
                 f'the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
@@ -121,25 +121,25 @@ class Repair:
                 "of the directory keeps all other writes"
             )
         if not members.voters - {config.name} or not config.listen_address:
-            raise _given_up(damage, self._advice)
+            raise _unrepairable_error(damage, self._advice)
         proofs.check_key(files, f"{data_dir}/KEY", members.credential(config.name, wal.node_id))
         self._directory = StateDirectory(files, f"{data_dir}/state")
         if self._directory.completed_repairs() >= REPAIRS_MAX:
-            raise _given_up(
+            raise _unrepairable_error(
                 damage,
                 f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
                 f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
             )
         key = proofs.NodeKey.open(files, env.rng, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
-        roster.set_members(members, at, *committed_configuration(*known))
+        roster.set_members(members, members_at, *committed_configuration(*sources))
         self._transport = Transport(env, roster.own, config.listen_address, self, log)
         self._transport.introduce = lambda peer: key.introduce(roster.own, peer)
         self._transport.on_refused = self._on_refused
         self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_S)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
         self._requests = SnapshotRequests(roster, self._transport, self._receiver)
-        self._asking = Countdown(env.scheduler.call_later)
+        self._request_timer = Countdown(env.scheduler.call_later)
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self, *, is_confirmed: bool) -> None:
@@ -155,10 +155,12 @@ class Repair:
         try:
             await self._transport.start()
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
-            self._asking.start(TURN_MIN_S / 4, self._ask, is_confirmed, self._env.clock.monotonic() + timeout_s)
+            self._request_timer.start(
+                TURN_MIN_S / 4, self._send_requests, is_confirmed, self._env.clock.monotonic() + timeout_s
+            )
             await self._repaired
         finally:
-            self._asking.stop()
+            self._request_timer.stop()
             self._receiver.stop()
             self._transport.stop()
             await self._receiver.finish()
@@ -166,8 +168,8 @@ class Repair:
     def cancel(self) -> None:
         self._repaired.cancel()
 
-    def _ask(self, is_confirmed: bool, deadline: float) -> None:
-        self._asking.start(TURN_MIN_S, self._ask, is_confirmed, deadline)
+    def _send_requests(self, is_confirmed: bool, deadline: float) -> None:
+        self._request_timer.start(TURN_MIN_S, self._send_requests, is_confirmed, deadline)
         now = self._env.clock.monotonic()
         self._requests.send(now, self._first_index, wants_snapshot=is_confirmed)
         if now >= deadline and not self._receiver.is_active:
@@ -181,35 +183,37 @@ class Repair:
 
     # --- called by the receiver ---------------------------------------------------------------------------------------
 
-    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+    def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         return False
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         if self._repaired.done():
             return Refused("this node's repair has ended", code="snapshot_declined")
-        refusal = self._requests.check_offer(peer, checkpoint, self._first_index)
-        return refusal or messages.check_reachable(checkpoint, 0, self._env.clock.wall_ms())
+        rejection = self._requests.check_offer(peer, checkpoint, self._first_index)
+        return rejection or messages.check_snapshot_position(checkpoint, 0, self._env.clock.wall_ms())
 
     def snapshot_received(
         self, peer: str, checkpoint: Checkpoint, path: str, finish: Callable[[KvError | None], None]
     ) -> None:
         try:
-            kept = self._directory.replace_damaged(path, self.damage)
+            quarantine_path = self._directory.replace_damaged(path, self.damage)
         except OSError as error:
             finish(Unavailable(f"could not install the snapshot: {error}", code="storage_failed"))
             self._end(error)
         else:
-            self._log.warning("the state is repaired", sender=peer, index=checkpoint.index, damaged_files=kept)
+            self._log.warning(
+                "the state is repaired", sender=peer, index=checkpoint.index, damaged_files=quarantine_path
+            )
             finish(None)
             self._end(None)
 
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        refusal = self.judge(identity)
-        if refusal is None and self._roster.note(identity):
+        rejection = self.judge(identity)
+        if rejection is None and self._roster.note(identity):
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
-        return refusal
+        return rejection
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
         return self._roster.judge(identity)
@@ -230,5 +234,5 @@ class Repair:
         """Drop the message: without a state, this node neither votes nor acknowledges entries."""
 
 
-def _given_up(damage: str, advice: str) -> StartupError:
+def _unrepairable_error(damage: str, advice: str) -> StartupError:
     return StartupError(f"the data is damaged. {advice}. Details: {damage}", code="state_damaged")

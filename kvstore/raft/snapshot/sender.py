@@ -31,7 +31,7 @@ from kvstore.system.timing.countdown import Countdown
 
 # With a backoff of 0.1, 0.2, 0.4 … 5 s, this allows about 20 s without progress, which is enough for a restart.
 ATTEMPTS_MAX = 8
-PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 5.0
+BACKOFF_MIN_S, BACKOFF_MAX_S = 0.1, 5.0
 # Chunk checksums catch damage in transit, so a file that repeatedly fails verification is damaged on our disk.
 REFETCHES_MAX = 3
 # A healthy peer replies to an offer immediately, unless it is still writing chunks from an earlier attempt.
@@ -40,7 +40,7 @@ WANT_TIMEOUT_S = 60.0
 DONE_TIMEOUT_S = 600.0
 
 
-class Pace:
+class BandwidthLimiter:
     """Limits the combined throughput of all snapshots, to leave disk, network and CPU capacity for requests."""
 
     def __init__(self, env: Environment, bytes_per_s: int) -> None:
@@ -53,7 +53,7 @@ class Pace:
         """Return how many seconds to wait before sending more."""
         return max(0.0, self._free_at_s - self._env.clock.monotonic())
 
-    def sent(self, size_bytes: int) -> None:
+    def consume(self, size_bytes: int) -> None:
         now_s = self._env.clock.monotonic()
         self._free_at_s = max(now_s, self._free_at_s) + size_bytes / self._bytes_per_s
 
@@ -63,30 +63,30 @@ class _State(Enum):
     OFFERED = "offered"
     STREAMING = "streaming"
     ENDED = "ended"
-    PAUSING = "pausing"
-    OVER = "over"
+    BACKING_OFF = "pausing"
+    FINISHED = "over"
 
 
-class Sending:
+class SnapshotSender:
     """Sends a snapshot to a peer. `on_finished(error)` is called once, after the last read of the checkpoint."""
 
     def __init__(
         self,
         env: Environment,
         transport: Transport,
-        pace: Pace,
+        limiter: BandwidthLimiter,
         peer: str,
         path: str,
         offer: Offer,
-        finished: Callable[[KvError | None], None],
+        on_finished: Callable[[KvError | None], None],
     ) -> None:
         self._env = env
         self._transport = transport
-        self._pace = pace
+        self._limiter = limiter
         self._peer = peer
         self._path = path
         self._offer = offer
-        self._finished = finished
+        self._on_finished = on_finished
         self._state = _State.OPENING
         self._attempt: _Attempt | None = None
         self._countdown = Countdown(env.scheduler.call_later)
@@ -95,7 +95,7 @@ class Sending:
         self._reading = False
         self._attempts = 0
         self._refetches = 0
-        self._best_bytes = 0
+        self._confirmed_bytes = 0
         self._outcome: KvError | None = None
 
     def start(self) -> None:
@@ -106,7 +106,7 @@ class Sending:
 
     def cancel(self, error: KvError) -> None:
         """Abort the transfer with `error`. `on_finished` may be called before this returns."""
-        if self._state is not _State.OVER:
+        if self._state is not _State.FINISHED:
             self._finish(error)
 
     # --- states -------------------------------------------------------------------------------------------------------
@@ -115,36 +115,36 @@ class Sending:
         self._countdown.stop()
         self._state = state
         if timeout_s is not None:
-            self._countdown.start(timeout_s, self._timed_out)
+            self._countdown.start(timeout_s, self._on_timeout)
 
-    def _timed_out(self) -> None:
-        if self._state is _State.PAUSING:
+    def _on_timeout(self) -> None:
+        if self._state is _State.BACKING_OFF:
             self.start()
         elif self._state is _State.STREAMING:
             self._send_next()
         else:
             error = Unavailable(f"{self._peer} did not respond in time ({self._state.value})", code="timeout")
             self._end_attempt(error)
-            self._try_again(error)
+            self._retry(error)
 
     def _end_attempt(self, error: KvError) -> None:
         attempt, self._attempt = self._attempt, None
         if attempt is not None:
             attempt.detach(error)
 
-    def _try_again(self, error: KvError) -> None:
+    def _retry(self, error: KvError) -> None:
         if self._attempts >= ATTEMPTS_MAX:
             self._finish(error)
             return
-        chance = self._env.rng.random()
-        self._enter(_State.PAUSING, backoff_s(self._attempts - 1, PAUSE_MIN_S, PAUSE_MAX_S, chance, least=0.5))
+        jitter = self._env.rng.random()
+        self._enter(_State.BACKING_OFF, backoff_s(self._attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, jitter, least=0.5))
 
     def _finish(self, error: KvError | None) -> None:
         self._end_attempt(error or Unavailable("the snapshot is installed", code="closed"))
-        self._enter(_State.OVER)
+        self._enter(_State.FINISHED)
         self._outcome = error
         if not self._reading:
-            self._finished(error)
+            self._on_finished(error)
 
     # --- the stream ---------------------------------------------------------------------------------------------------
 
@@ -154,7 +154,7 @@ class Sending:
 
     def closed(self, error: KvError) -> None:
         self._attempt = None
-        self._try_again(error)
+        self._retry(error)
 
     def received(self, body: bytes) -> None:
         try:
@@ -172,7 +172,9 @@ class Sending:
 
     def _want_received(self, want: Want) -> None:
         sizes = [file.size_bytes for file in self._offer.files]
-        if len(want.positions) != len(sizes) or any(at > size for at, size in zip(want.positions, sizes, strict=True)):
+        if len(want.positions) != len(sizes) or any(
+            offset > size for offset, size in zip(want.positions, sizes, strict=True)
+        ):
             self._finish(InternalError(f"{self._peer} requested offsets that do not match the snapshot"))
             return
         if self._state is _State.ENDED:
@@ -180,9 +182,9 @@ class Sending:
             if self._refetches > REFETCHES_MAX:
                 self._finish(InternalError(f"{self._peer} found the same snapshot damaged {self._refetches} times"))
                 return
-        has_bytes = sum(want.positions)
-        if has_bytes > self._best_bytes:
-            self._best_bytes, self._attempts = has_bytes, 1
+        received_bytes = sum(want.positions)
+        if received_bytes > self._confirmed_bytes:
+            self._confirmed_bytes, self._attempts = received_bytes, 1
         self._positions = list(want.positions)
         self._next_file = 0
         self._enter(_State.STREAMING)
@@ -204,7 +206,7 @@ class Sending:
         assert self._attempt.connection is not None
         if not self._attempt.connection.has_room:
             return  # `drained` calls this again
-        wait_s = self._pace.wait_s()
+        wait_s = self._limiter.wait_s()
         if wait_s > 0:
             self._enter(_State.STREAMING, wait_s)
             return
@@ -214,7 +216,7 @@ class Sending:
             self._send(End())
             return
         # Charge the limiter before reading, so that concurrent snapshots see this block too.
-        self._pace.sent(sum(size for _, _, size in blocks))
+        self._limiter.consume(sum(size for _, _, size in blocks))
         self._reading = True
         attempt = self._attempt
         self._env.scheduler.run_in_thread(
@@ -225,38 +227,38 @@ class Sending:
 
     def _next_blocks(self) -> list[tuple[int, int, int]]:
         """Return the next (file, offset, size) ranges, up to `BLOCK_BYTES` in total, and mark them as sent."""
-        blocks, room = [], BLOCK_BYTES
+        blocks, budget = [], BLOCK_BYTES
         files = self._offer.files
-        while room > 0 and self._next_file < len(files):
-            number = self._next_file
-            at, end = self._positions[number], files[number].size_bytes
-            if at == end:
+        while budget > 0 and self._next_file < len(files):
+            file_index = self._next_file
+            offset, end = self._positions[file_index], files[file_index].size_bytes
+            if offset == end:
                 self._next_file += 1
                 continue
-            size = min(room, end - at)
-            blocks.append((number, at, size))
-            self._positions[number] += size
-            room -= size
+            size = min(budget, end - offset)
+            blocks.append((file_index, offset, size))
+            self._positions[file_index] += size
+            budget -= size
         return blocks
 
     def _read(self, blocks: list[tuple[int, int, int]]) -> list[bytes]:
         """Read the blocks and return them as encoded chunks. Runs in a thread."""
         bodies = []
-        for number, at, size in blocks:
-            name = self._offer.files[number].name
+        for file_index, start, size in blocks:
+            name = self._offer.files[file_index].name
             with closing(self._env.files.open(f"{self._path}/{name}")) as file:
-                for offset in range(at, at + size, CHUNK_BYTES):
-                    wanted = min(CHUNK_BYTES, at + size - offset)
-                    data = file.read_at(offset, wanted)
-                    if len(data) != wanted:
+                for offset in range(start, start + size, CHUNK_BYTES):
+                    length = min(CHUNK_BYTES, start + size - offset)
+                    data = file.read_at(offset, length)
+                    if len(data) != length:
                         raise OSError(f"{self._path}/{name} has been truncated")
-                    bodies.append(wire.encode_chunk(number, offset, data))
+                    bodies.append(wire.encode_chunk(file_index, offset, data))
         return bodies
 
     def _read_done(self, attempt: _Attempt, bodies: list[bytes] | None, error: BaseException | None) -> None:
         self._reading = False
-        if self._state is _State.OVER:
-            self._finished(self._outcome)
+        if self._state is _State.FINISHED:
+            self._on_finished(self._outcome)
             return
         if error is not None:
             self._finish(Unavailable(f"reading the snapshot failed: {error}", code="storage_failed"))
@@ -278,31 +280,31 @@ class Sending:
 class _Attempt:
     """The `StreamHandler` for one attempt, which keeps late events from reaching the next attempt."""
 
-    def __init__(self, sending: Sending) -> None:
-        self._sending: Sending | None = sending
+    def __init__(self, sending: SnapshotSender) -> None:
+        self._sender: SnapshotSender | None = sending
         self.connection: Connection | None = None
 
     def detach(self, error: KvError) -> None:
-        self._sending = None
+        self._sender = None
         if self.connection is not None:
-            self.connection.close(error, tell=True)
+            self.connection.close(error, notify_peer=True)
 
     def opened(self, stream: Connection) -> None:
         self.connection = stream
-        if self._sending is None:
+        if self._sender is None:
             stream.close()
         else:
-            self._sending.opened()
+            self._sender.opened()
 
     def received(self, peer: str, body: bytes) -> None:
-        if self._sending is not None:
-            self._sending.received(body)
+        if self._sender is not None:
+            self._sender.received(body)
 
     def drained(self) -> None:
-        if self._sending is not None:
-            self._sending.drained()
+        if self._sender is not None:
+            self._sender.drained()
 
     def closed(self, error: KvError) -> None:
-        sending, self._sending = self._sending, None
+        sending, self._sender = self._sender, None
         if sending is not None:
             sending.closed(error)

@@ -16,10 +16,10 @@ from msgspec import Struct
 
 from kvstore.protocol.errors import InternalError, KvError, Unavailable
 from kvstore.raft.model.fsm import Checkpoint, StateMachine
-from kvstore.raft.snapshot.files import take
+from kvstore.raft.snapshot.files import take_snapshot
 from kvstore.raft.snapshot.messages import Offer
 from kvstore.raft.snapshot.receiver import SnapshotHandler, SnapshotReceiver, Worker
-from kvstore.raft.snapshot.sender import Pace, Sending
+from kvstore.raft.snapshot.sender import BandwidthLimiter, SnapshotSender
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose, Transport
 from kvstore.system.env import Environment, Log
@@ -34,7 +34,7 @@ T = TypeVar("T")
 Done = Callable[[KvError | None, Checkpoint | None], None]
 
 
-class _Copy(Struct, eq=False):
+class _SharedCheckpoint(Struct, eq=False):
     """A checkpoint on disk, which is removed once the last of its recipients has finished."""
 
     path: str
@@ -46,8 +46,8 @@ class _Recipient(Struct, eq=False):
     """A peer that a snapshot is being sent to."""
 
     done: Done
-    copy: _Copy
-    sending: Sending | None = None
+    copy: _SharedCheckpoint
+    sending: SnapshotSender | None = None
 
 
 class Snapshots:
@@ -68,12 +68,12 @@ class Snapshots:
         self._machine = machine
         self._directory = directory
         self._transport = transport
-        self._pace = Pace(env, bytes_per_s)
+        self._limiter = BandwidthLimiter(env, bytes_per_s)
         self._log = log
         self._worker = Worker(env)
         self._recipients: dict[str, _Recipient] = {}
-        self._new_copy: _Copy | None = None
-        self._unfinished = 0  # includes cancelled senders whose last read is still running
+        self._pending_checkpoint: _SharedCheckpoint | None = None
+        self._active_senders = 0  # includes cancelled senders whose last read is still running
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
@@ -89,10 +89,10 @@ class Snapshots:
         """
         assert peer not in self._recipients, f"a snapshot is already being sent to {peer}"
         assert not self._is_stopped
-        copy = self._new_copy
+        copy = self._pending_checkpoint
         if copy is None:
-            copy = self._new_copy = _Copy(self._directory.new_checkpoint())
-            self._take(copy)
+            copy = self._pending_checkpoint = _SharedCheckpoint(self._directory.new_checkpoint())
+            self._take_checkpoint(copy)
         copy.peers.add(peer)
         self._recipients[peer] = _Recipient(done, copy)
 
@@ -116,12 +116,12 @@ class Snapshots:
             finally:
                 self._env.files.remove_tree(path)
 
-        def ended(result: T, error: BaseException | None) -> None:
+        def on_done(result: T, error: BaseException | None) -> None:
             self._directory.release(path)
             if not self._is_stopped:
                 done(result, error)
 
-        self._worker.run(run, ended)
+        self._worker.run(run, on_done)
 
     @property
     def taking(self) -> bool:
@@ -179,7 +179,7 @@ class Snapshots:
     async def finish(self) -> None:
         """Stop, and wait until no thread uses the state machine or its files."""
         self.stop()
-        while self._unfinished:
+        while self._active_senders:
             self._all_finished = asyncio.Event()
             await self._all_finished.wait()
         await self._worker.finish()
@@ -187,16 +187,16 @@ class Snapshots:
 
     # --- taking checkpoints -------------------------------------------------------------------------------------------
 
-    def _take(self, copy: _Copy) -> None:
+    def _take_checkpoint(self, copy: _SharedCheckpoint) -> None:
         snapshot_id = f"{self._env.rng.getrandbits(64):016x}"
         self._worker.run(
-            lambda: take(self._env.files, self._machine, copy.path, snapshot_id),
-            lambda offer, error: self._copy_written(copy, offer, error),
+            lambda: take_snapshot(self._env.files, self._machine, copy.path, snapshot_id),
+            lambda offer, error: self._on_checkpoint_written(copy, offer, error),
         )
 
-    def _copy_written(self, copy: _Copy, offer: Offer | None, error: BaseException | None) -> None:
-        if self._new_copy is copy:
-            self._new_copy = None
+    def _on_checkpoint_written(self, copy: _SharedCheckpoint, offer: Offer | None, error: BaseException | None) -> None:
+        if self._pending_checkpoint is copy:
+            self._pending_checkpoint = None
         if error is not None:
             self._directory.release(copy.path)
             failure = _as_kv_error(error)
@@ -212,22 +212,22 @@ class Snapshots:
             self._start(peer, self._recipients[peer], offer)
 
     def _start(self, peer: str, recipient: _Recipient, offer: Offer) -> None:
-        self._unfinished += 1
-        recipient.sending = Sending(
+        self._active_senders += 1
+        recipient.sending = SnapshotSender(
             self._env,
             self._transport,
-            self._pace,
+            self._limiter,
             peer,
             recipient.copy.path,
             offer,
-            lambda error: self._sent(peer, recipient, error),
+            lambda error: self._on_sent(peer, recipient, error),
         )
         recipient.sending.start()
 
     # --- completion and cleanup ---------------------------------------------------------------------------------------
 
-    def _sent(self, peer: str, recipient: _Recipient, error: KvError | None) -> None:
-        self._unfinished -= 1
+    def _on_sent(self, peer: str, recipient: _Recipient, error: KvError | None) -> None:
+        self._active_senders -= 1
         if self._all_finished is not None:
             self._all_finished.set()
         is_current = self._recipients.get(peer) is recipient
@@ -248,22 +248,22 @@ class Snapshots:
             self._sent_count += 1
             recipient.done(None, recipient.copy.offer.checkpoint)
 
-    def _release(self, copy: _Copy, peer: str) -> None:
+    def _release(self, copy: _SharedCheckpoint, peer: str) -> None:
         copy.peers.discard(peer)
         if not copy.peers and copy.offer is not None:
             self._remove(copy)
-        elif not copy.peers and self._new_copy is copy:
-            self._new_copy = None  # unused, so let the next peer get a fresh one
+        elif not copy.peers and self._pending_checkpoint is copy:
+            self._pending_checkpoint = None  # unused, so let the next peer get a fresh one
 
-    def _remove(self, copy: _Copy) -> None:
-        def removed(_: None, error: BaseException | None) -> None:
+    def _remove(self, copy: _SharedCheckpoint) -> None:
+        def on_removed(_: None, error: BaseException | None) -> None:
             self._directory.release(copy.path)
             if error is not None:
                 self._log.warning(
                     "could not remove a checkpoint; will retry at the next start", path=copy.path, error=str(error)
                 )
 
-        self._worker.run(lambda: self._env.files.remove_tree(copy.path), removed)
+        self._worker.run(lambda: self._env.files.remove_tree(copy.path), on_removed)
 
 
 def _as_kv_error(error: BaseException) -> KvError:

@@ -23,10 +23,10 @@ from kvstore.system.env import Files
 
 _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
-_FIRST = "state-0"
+_INITIAL_STATE = "state-0"
 _STATE = re.compile(r"state-\d{1,15}")
 # The only files in a state whose creation was interrupted.
-_WITHOUT_DATA = re.compile(r"LOCK|LOG.*|IDENTITY|MANIFEST-0*1|rocksdict-config\.json|.*tmp")
+_NON_DATA_FILE = re.compile(r"LOCK|LOG.*|IDENTITY|MANIFEST-0*1|rocksdict-config\.json|.*tmp")
 _NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
@@ -38,7 +38,7 @@ class StateDirectory:
         self._directory = directory
         self._current = ""
         self._in_use: set[str] = set()
-        self._next = 0
+        self._next_number = 0
         self._retained = ""
         self.has_quarantine = False  # as of the last call of `quarantined`
 
@@ -64,7 +64,7 @@ class StateDirectory:
     def found(self) -> str:
         """Return the path of the current state, or "" if it has not been created yet."""
         path = self.peek()
-        return "" if all(map(_WITHOUT_DATA.fullmatch, self._files.list_dir(path))) else path
+        return "" if all(map(_NON_DATA_FILE.fullmatch, self._files.list_dir(path))) else path
 
     def pointer(self) -> tuple[str, bytes]:
         """Return the pointer file's path and expected contents."""
@@ -74,7 +74,7 @@ class StateDirectory:
         """Return the current state's name, which defaults to the initial one. Raises `StartupError(state_damaged)`."""
         files, directory = self._files, self._directory
         pointer = f"{directory}/{_POINTER}"
-        name = _FIRST
+        name = _INITIAL_STATE
         if files.exists(pointer):
             # The previous process may have crashed after renaming the pointer but before syncing the directory. Sync it
             # before the log relies on this state, or a power loss could bring back the old pointer.
@@ -91,11 +91,11 @@ class StateDirectory:
 
     def new(self) -> str:
         """Reserve a unique path for an incoming snapshot, without creating it."""
-        return self._fresh("state")
+        return self._reserve_path("state")
 
     def new_checkpoint(self) -> str:
         """Reserve a path for an outgoing checkpoint, on the same file system so that files can be hard-linked."""
-        return self._fresh("checkpoint")
+        return self._reserve_path("checkpoint")
 
     def release(self, path: str) -> None:
         """Release a reserved path, so that its contents can be removed."""
@@ -125,9 +125,9 @@ class StateDirectory:
 
     def leftovers(self) -> list[str]:
         """Return the paths that are neither current nor in use."""
-        kept = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
+        protected = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
         paths = [f"{self._directory}/{name}" for name in self._files.list_dir(self._directory)]
-        return [path for path in paths if path not in kept]
+        return [path for path in paths if path not in protected]
 
     def remove_leftovers(self, paths: list[str]) -> None:
         """Remove the paths that `leftovers` returned. May run in a thread, because freeing space takes time.
@@ -146,9 +146,9 @@ class StateDirectory:
 
     def record_rewrite(self, damage: str) -> None:
         """Record durably that a damaged file outside the state is being rewritten. Raises OSError."""
-        self.has_quarantine, folder = True, f"{self._directory}/{_QUARANTINE}files"
-        self._files.make_dirs(folder)
-        self._files.replace(f"{folder}/REWRITTEN", damage.encode())
+        self.has_quarantine, directory = True, f"{self._directory}/{_QUARANTINE}files"
+        self._files.make_dirs(directory)
+        self._files.replace(f"{directory}/REWRITTEN", damage.encode())
         self._files.sync_dir(self._directory)
 
     def quarantined(self) -> list[str]:
@@ -164,35 +164,37 @@ class StateDirectory:
     def for_repair(self) -> StateDirectory:
         """Return an empty directory that can receive the replacement of a damaged state. Raises OSError."""
         self._files.remove_tree(f"{self._directory}/{_REPAIR}")
-        receiving = StateDirectory(self._files, f"{self._directory}/{_REPAIR}")
-        receiving.current()
-        return receiving
+        repair_directory = StateDirectory(self._files, f"{self._directory}/{_REPAIR}")
+        repair_directory.current()
+        return repair_directory
 
     def replace_damaged(self, path: str, damage: str) -> str:
         """Switch to the synced checkpoint in `path`, and return the damaged files' quarantine path. Raises OSError.
 
         The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
-        files, directory, earlier = self._files, self._directory, self.quarantined()
-        kept = next(one for number in count(1) if (one := f"{directory}/{_QUARANTINE}{number}") not in earlier)
+        files, directory, existing = self._files, self._directory, self.quarantined()
+        quarantine = next(
+            candidate for number in count(1) if (candidate := f"{directory}/{_QUARANTINE}{number}") not in existing
+        )
         names = files.list_dir(directory)
         replacement = next(name for number in count(1) if (name := f"state-{number}") not in names)
-        files.make_dirs(kept)
+        files.make_dirs(quarantine)
         files.rename(path, f"{directory}/{replacement}")
         self.switch(f"{directory}/{replacement}")
         for name in files.list_dir(directory):
             if name != replacement and _STATE.fullmatch(name):
-                files.rename(f"{directory}/{name}", f"{kept}/{name}")
-        files.replace(f"{kept}/{_MARKER}", damage.encode())
+                files.rename(f"{directory}/{name}", f"{quarantine}/{name}")
+        files.replace(f"{quarantine}/{_MARKER}", damage.encode())
         files.sync_dir(directory)
-        return kept
+        return quarantine
 
-    def _fresh(self, kind: str) -> str:
+    def _reserve_path(self, kind: str) -> str:
         self.current()  # sets `_current`: its number is taken even if its directory does not exist yet
-        numbers = [_NUMBERED.fullmatch(name) for name in (self._current, *self._files.list_dir(self._directory))]
-        self._next = max([self._next, *(int(number[1]) + 1 for number in numbers if number)])
-        path = f"{self._directory}/{kind}-{self._next}"
-        self._next += 1
+        matches = [_NUMBERED.fullmatch(name) for name in (self._current, *self._files.list_dir(self._directory))]
+        self._next_number = max([self._next_number, *(int(match[1]) + 1 for match in matches if match)])
+        path = f"{self._directory}/{kind}-{self._next_number}"
+        self._next_number += 1
         self._in_use.add(path)
         return path
 

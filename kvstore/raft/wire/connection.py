@@ -140,7 +140,7 @@ class Owner(Protocol):
         """Handle the end of the connection. Called exactly once, even if it never opened."""
 
 
-def _nobody_listens(peer: str, body: bytes) -> None:
+def _unset_receiver(peer: str, body: bytes) -> None:
     raise AssertionError(f"received {len(body)} bytes from {peer}, but no receiver is set")
 
 
@@ -160,10 +160,12 @@ class Connection(asyncio.Protocol):
     __slots__ = (
         "_buffered",
         "_buffered_bytes",
+        "_drained_bytes",
         "_error",
         "_frame_bytes_max",
         "_handshake_ticks",
         "_has_received",
+        "_has_sent",
         "_identity_for",
         "_is_closed",
         "_is_reading",
@@ -176,17 +178,15 @@ class Connection(asyncio.Protocol):
         "_silent_ticks",
         "_stream",
         "_stuck_ticks",
-        "_drained_bytes",
         "_written_bytes",
-        "_has_sent",
         "certified_names",
         "dialled",
-        "sent_identity",
         "is_open",
         "peer",
         "peer_identity",
         "purpose",
         "receive",
+        "sent_identity",
         "was_open",
         "was_refused",
     )
@@ -194,7 +194,7 @@ class Connection(asyncio.Protocol):
     def __init__(
         self,
         owner: Owner,
-        introduce: Callable[[str], Identity],
+        identity_for: Callable[[str], Identity],
         *,
         queue_bytes_max: int,
         frame_bytes_max: int = FRAME_BYTES_MAX,
@@ -204,14 +204,14 @@ class Connection(asyncio.Protocol):
         # `drained` always follows.
         assert queue_bytes_max >= 2 * (frame_bytes_max + _HEADER_BYTES)
         self._owner = owner
-        self._introduce = introduce
-        self.introduced: Identity | None = None
+        self._identity_for = identity_for
+        self.sent_identity: Identity | None = None
         self.dialled = dial is not None
         self.peer, self.purpose = dial if dial else ("", Purpose.MESSAGES)
         self.peer_identity: Identity | None = None
         self.certified_names: frozenset[str] | None = None
         self.is_open = self.was_open = self.was_refused = False
-        self.receive: Callable[[str, bytes], None] = _nobody_listens
+        self.receive: Callable[[str, bytes], None] = _unset_receiver
         self._stream: asyncio.Transport | None = None
         self._error: KvError | None = None
         self._is_closed = False
@@ -220,17 +220,17 @@ class Connection(asyncio.Protocol):
         self._frame_bytes_max = frame_bytes_max
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
-        self._need_bytes = _HEADER_BYTES
+        self._needed_bytes = _HEADER_BYTES
         # Outgoing frames, which `flush` moves to the stream's write buffer.
         self._queue_bytes_max = queue_bytes_max
-        self._low_mark_bytes = queue_bytes_max // 4
+        self._low_water_bytes = queue_bytes_max // 4
         self._queued: list[bytes] = []
         self._queued_bytes = 0
         self._written_bytes = 0
         # Activity since the last tick.
-        self._heard = self._wrote = False
+        self._has_received = self._has_sent = False
         self._handshake_ticks = self._silent_ticks = self._stuck_ticks = 0
-        self._taken_bytes = 0
+        self._drained_bytes = 0
 
     @property
     def source(self) -> str:
@@ -265,7 +265,7 @@ class Connection(asyncio.Protocol):
     @property
     def has_room(self) -> bool:
         """Whether the queue is at or below its low-water mark. If not, bulk senders should wait for `drained`."""
-        return self.waiting_bytes <= self._low_mark_bytes
+        return self.waiting_bytes <= self._low_water_bytes
 
     def flush(self) -> None:
         """Pass all queued frames to the stream in one write."""
@@ -273,7 +273,7 @@ class Connection(asyncio.Protocol):
             queued, self._queued = self._queued, []
             self._written_bytes += self._queued_bytes
             self._queued_bytes = 0
-            self._wrote = True
+            self._has_sent = True
             self._stream.writelines(queued)
 
     def _write(self, kind: _Kind, body: bytes) -> None:
@@ -283,26 +283,26 @@ class Connection(asyncio.Protocol):
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
-    def close(self, error: KvError | None = None, *, tell: bool = False) -> None:
+    def close(self, error: KvError | None = None, *, notify_peer: bool = False) -> None:
         """Flush the queue and close. With `notify_peer`, send the error to the peer first."""
         if self._is_closed:
             return
         error = error or Unavailable("closed by this node", code="closed")
-        if tell and self._stream is not None:
+        if notify_peer and self._stream is not None:
             self._queued.append(refusal_frame(error.code, error.message))
         self.flush()
-        self._end(error)
+        self._mark_closed(error)
         if self._stream is not None:
             self._stream.close()
 
     def abort(self, error: KvError) -> None:
         """Close immediately, discarding the queue."""
         if not self._is_closed:
-            self._end(error)
+            self._mark_closed(error)
             if self._stream is not None:
                 self._stream.abort()
 
-    def _end(self, error: KvError) -> None:
+    def _mark_closed(self, error: KvError) -> None:
         self._is_closed = True
         self.is_open = False
         self._error = error
@@ -318,15 +318,15 @@ class Connection(asyncio.Protocol):
             self._stream.abort()
             return
         if transport.get_extra_info("sslcontext") is not None:
-            shown = transport.get_extra_info("certificate")
-            self.certified_names = frozenset() if shown is None else shown.node_names
-        self._stream.set_write_buffer_limits(high=self._low_mark_bytes, low=self._low_mark_bytes)
+            certificate = transport.get_extra_info("certificate")
+            self.certified_names = frozenset() if certificate is None else certificate.node_names
+        self._stream.set_write_buffer_limits(high=self._low_water_bytes, low=self._low_water_bytes)
         if self.dialled:
-            self._greet(_Kind.HELLO)
+            self._send_handshake(_Kind.HELLO)
 
     def data_received(self, data: bytes) -> None:
-        self._heard = True
-        if self._buffered_bytes + len(data) < self._need_bytes or not self._is_reading:
+        self._has_received = True
+        if self._buffered_bytes + len(data) < self._needed_bytes or not self._is_reading:
             self._buffered.append(data)
             self._buffered_bytes += len(data)
             return
@@ -334,34 +334,34 @@ class Connection(asyncio.Protocol):
             self._buffered.append(data)
             data = b"".join(self._buffered)
             self._buffered.clear()
-        at, end, need = 0, len(data), _HEADER_BYTES
-        while end - at >= _HEADER_BYTES and self._is_reading:
-            size, kind = _HEADER.unpack_from(data, at)
+        offset, end, needed_bytes = 0, len(data), _HEADER_BYTES
+        while end - offset >= _HEADER_BYTES and self._is_reading:
+            size, kind = _HEADER.unpack_from(data, offset)
             size_max = self._frame_bytes_max if self.is_open else HANDSHAKE_BYTES_MAX
             if size > size_max:
-                self.close(oversized(size, size_max), tell=True)
+                self.close(oversized(size, size_max), notify_peer=True)
                 return
-            body_at = at + _HEADER_BYTES
-            at_next = body_at + size
-            if at_next > end:
-                need = _HEADER_BYTES + size
+            body_start = offset + _HEADER_BYTES
+            frame_end = body_start + size
+            if frame_end > end:
+                needed_bytes = _HEADER_BYTES + size
                 break
-            at = at_next
+            offset = frame_end
             if kind == _BODY and self.is_open and not (self.dialled and self.purpose is Purpose.MESSAGES):
-                self.receive(self.peer, data[body_at:at])
+                self.receive(self.peer, data[body_start:offset])
             elif kind != _ALIVE or size or not self.is_open:
-                self._control(kind, data[body_at:at])
+                self._handle_control_frame(kind, data[body_start:offset])
             if self._is_closed:
                 return
-        self._need_bytes = need
-        self._buffered_bytes = end - at
-        if at < end:
-            self._buffered.append(data[at:])
+        self._needed_bytes = needed_bytes
+        self._buffered_bytes = end - offset
+        if offset < end:
+            self._buffered.append(data[offset:])
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_closed:
             lost = Unavailable(f"the connection was lost: {exc or 'closed by the other side'}", code="closed")
-            self._end(exc if isinstance(exc, KvError) else lost)  # the TLS layer gives a more specific error
+            self._mark_closed(exc if isinstance(exc, KvError) else lost)  # the TLS layer gives a more specific error
         assert self._error is not None
         self._owner.closed(self, self._error)
 
@@ -396,29 +396,31 @@ class Connection(asyncio.Protocol):
 
     # --- handshake ----------------------------------------------------------------------------------------------------
 
-    def _greet(self, kind: _Kind) -> None:
-        self.introduced = self._introduce(self.peer)
-        hello = Hello(self.introduced, self.peer, self.purpose)
+    def _send_handshake(self, kind: _Kind) -> None:
+        self.sent_identity = self._identity_for(self.peer)
+        hello = Hello(self.sent_identity, self.peer, self.purpose)
         self._write(kind, _PREFIX.pack(MAGIC, PROTOCOL_VERSION) + _encoder.encode(hello))
 
-    def _control(self, kind: int, body: bytes) -> None:
+    def _handle_control_frame(self, kind: int, body: bytes) -> None:
         """Handle a frame that is neither a body nor a keepalive."""
         if kind == _Kind.REFUSE:
-            refusal = self._decode(_refusal_decoder, body)
-            if refusal is not None:
+            rejection = self._decode(_refusal_decoder, body)
+            if rejection is not None:
                 self.was_refused = True
                 # Counters are keyed by code, so an attacker must not be able to invent new codes.
-                self._end(error_for(refusal.code if refusal.code in CODES else "invalid_request", refusal.message))
+                self._mark_closed(
+                    error_for(rejection.code if rejection.code in CODES else "invalid_request", rejection.message)
+                )
                 assert self._stream is not None
                 self._stream.close()
         elif kind == (_Kind.WELCOME if self.dialled else _Kind.HELLO) and not self.is_open:
             self._shake_hands(body)
         else:
-            self._malformed(f"unexpected frame of kind {kind}", "malformed_frame")
+            self._close_malformed(f"unexpected frame of kind {kind}", "malformed_frame")
 
     def _shake_hands(self, body: bytes) -> None:
         if len(body) < _PREFIX.size or not body.startswith(MAGIC):
-            self._malformed("not a kvstore peer handshake", "malformed_frame")
+            self._close_malformed("not a kvstore peer handshake", "malformed_frame")
             return
         version = _PREFIX.unpack_from(body)[1]
         if version != PROTOCOL_VERSION:
@@ -427,21 +429,21 @@ class Connection(asyncio.Protocol):
                     f"incompatible peer protocols {version} and {PROTOCOL_VERSION}: run the same version on all nodes",
                     code="version_mismatch",
                 ),
-                tell=True,
+                notify_peer=True,
             )
             return
         hello = self._decode(_hello_decoder, memoryview(body)[_PREFIX.size :])
         if hello is None:
             return
-        refusal = self._owner.judge(self, hello)
-        if refusal is not None:
-            self.close(error_for(*refusal), tell=True)
+        rejection = self._owner.judge(self, hello)
+        if rejection is not None:
+            self.close(error_for(*rejection), notify_peer=True)
         if self._is_closed:  # the owner may also have closed it in `check_peer`
             return
         self.peer, self.peer_identity = hello.identity.name, hello.identity
         if not self.dialled:
             self.purpose = hello.purpose
-            self._greet(_Kind.WELCOME)
+            self._send_handshake(_Kind.WELCOME)
         self.is_open = self.was_open = True
         self._owner.opened(self)
 
@@ -449,11 +451,11 @@ class Connection(asyncio.Protocol):
         try:
             return decoder.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            self._malformed(f"could not decode the handshake: {error}", "malformed_frame")
+            self._close_malformed(f"could not decode the handshake: {error}", "malformed_frame")
             return None
 
-    def _malformed(self, message: str, code: str) -> None:
-        self.close(Refused(message, code=code), tell=True)
+    def _close_malformed(self, message: str, code: str) -> None:
+        self.close(Refused(message, code=code), notify_peer=True)
 
     # --- timeouts -----------------------------------------------------------------------------------------------------
 
@@ -469,22 +471,22 @@ class Connection(asyncio.Protocol):
             if self._handshake_ticks >= HANDSHAKE_TICKS_MAX:
                 self.abort(Unavailable("handshake timed out", code="timeout"))
             return
-        if self._heard or not self._is_reading:
-            self._heard, self._silent_ticks = False, 0
+        if self._has_received or not self._is_reading:
+            self._has_received, self._silent_ticks = False, 0
         else:
             self._silent_ticks += 1
             if self._silent_ticks >= SILENT_TICKS_MAX:
                 self.abort(Unavailable(f"timed out waiting for data from {self.peer}", code="timeout"))
                 return
-        waiting = self._stream.get_write_buffer_size()
-        taken = self._written_bytes - waiting
+        buffered = self._stream.get_write_buffer_size()
+        drained = self._written_bytes - buffered
         # TLS adds overhead to the buffered bytes, so without progress this number can even decrease.
-        self._stuck_ticks = self._stuck_ticks + 1 if waiting and taken <= self._taken_bytes else 0
-        self._taken_bytes = taken
+        self._stuck_ticks = self._stuck_ticks + 1 if buffered and drained <= self._drained_bytes else 0
+        self._drained_bytes = drained
         if self._stuck_ticks >= STUCK_TICKS_MAX:
             self.abort(Unavailable(f"{self.peer} has stopped reading from the connection", code="overloaded"))
             return
-        if not self._wrote and not waiting:
+        if not self._has_sent and not buffered:
             self._written_bytes += _HEADER_BYTES
             self._stream.write(_ALIVE_FRAME)
-        self._wrote = False
+        self._has_sent = False

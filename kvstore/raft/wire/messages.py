@@ -34,7 +34,7 @@ def term_max(wall_ms: int) -> int:
     return (1 << 62) + 1000 * wall_ms
 
 
-def check_reachable(checkpoint: Checkpoint, own_term: int, wall_ms: int) -> Refused | None:
+def check_snapshot_position(checkpoint: Checkpoint, own_term: int, wall_ms: int) -> Refused | None:
     """Return an error if the snapshot's term or index is implausibly high, or None otherwise."""
     if checkpoint.term > max(own_term, term_max(wall_ms)) or checkpoint.index > SNAPSHOT_INDEX_MAX:
         return Refused(f"implausible snapshot position: entry {checkpoint.index} of term {checkpoint.term}")

@@ -21,7 +21,7 @@ from kvstore.raft.wire.messages import AppendEntries, Message
 PEER_ITERATION_BYTES_MAX = 2 * 1024 * 1024
 
 
-class _Waiting(Struct, eq=False):
+class _PendingMessage(Struct, eq=False):
     peer: str
     message: Message | None
     append: AppendEntries | None
@@ -33,35 +33,35 @@ class Outbox:
 
     def __init__(self, send: Callable[[str, bytes], bool]) -> None:
         self._send = send
-        self._waiting: list[_Waiting] = []
+        self._pending: list[_PendingMessage] = []
         self._iteration_bytes: dict[str, int] = {}  # payload bytes queued for each peer in this iteration
-        self._iteration_empty: dict[str, _Waiting] = {}  # each peer's empty append in this iteration
-        self._last: tuple[AppendEntries, bytes] | None = None
+        self._heartbeats: dict[str, _PendingMessage] = {}  # each peer's empty append in this iteration
+        self._last_encoded: tuple[AppendEntries, bytes] | None = None
 
     def add(self, peer: str, message: Message, needs: int) -> None:
         """Queue a message to be sent once the log is durable up to `required_position`."""
-        self._waiting.append(_Waiting(peer, message, None, needs))
+        self._pending.append(_PendingMessage(peer, message, None, needs))
 
-    def add_append(self, peer: str, m: dict[str, Any], needs: int) -> bool:
+    def add_append(self, peer: str, raw: dict[str, Any], needs: int) -> bool:
         """Queue an append given in pysyncobj's format. Return False if the peer has reached this iteration's limit."""
-        entries = m["entries"]
+        entries = raw["entries"]
         append = AppendEntries(
-            m["term"],
-            m["commit_index"],
-            m["prevLogIdx"],
-            m["prevLogTerm"],
+            raw["term"],
+            raw["commit_index"],
+            raw["prevLogIdx"],
+            raw["prevLogTerm"],
             tuple([(term, payload) for payload, _, term in entries]),
         )
         if not entries and peer in self._iteration_bytes:
             return True  # an append with entries also serves as a heartbeat
-        waiting = _Waiting(peer, None, append, needs)
-        self._waiting.append(waiting)
+        pending = _PendingMessage(peer, None, append, needs)
+        self._pending.append(pending)
         if not entries:
-            self._iteration_empty[peer] = waiting
+            self._heartbeats[peer] = pending
             return True
-        empty = self._iteration_empty.pop(peer, None)
-        if empty in self._waiting:
-            self._waiting.remove(empty)
+        heartbeat = self._heartbeats.pop(peer, None)
+        if heartbeat in self._pending:
+            self._pending.remove(heartbeat)
         size = self._iteration_bytes.get(peer, 0) + sum(len(entry[0]) for entry in entries)
         self._iteration_bytes[peer] = size
         return size < PEER_ITERATION_BYTES_MAX
@@ -71,50 +71,50 @@ class Outbox:
 
         Return the index of the first unsent entry for each peer that an append could not be sent to.
         """
-        refused: dict[str, int] = {}
-        held: list[_Waiting] = []
-        for waiting in self._waiting:
-            if waiting.needs > synced_position:
-                held.append(waiting)
-            elif waiting.append is None:
-                assert waiting.message is not None
+        first_unsent: dict[str, int] = {}
+        remaining: list[_PendingMessage] = []
+        for pending in self._pending:
+            if pending.needs > synced_position:
+                remaining.append(pending)
+            elif pending.append is None:
+                assert pending.message is not None
                 # If the queue is full, the message is dropped. Raft tolerates message loss.
-                self._send(waiting.peer, messages.encode(waiting.message))
-            elif waiting.peer not in refused and not self._send(waiting.peer, self._encoded(waiting.append)):
-                refused[waiting.peer] = waiting.append.prev_index + 1
-        self._waiting = held
-        return refused
+                self._send(pending.peer, messages.encode(pending.message))
+            elif pending.peer not in first_unsent and not self._send(pending.peer, self._encode_append(pending.append)):
+                first_unsent[pending.peer] = pending.append.prev_index + 1
+        self._pending = remaining
+        return first_unsent
 
-    def _encoded(self, append: AppendEntries) -> bytes:
-        last = self._last
-        if last is not None and _same(last[0], append):
+    def _encode_append(self, append: AppendEntries) -> bytes:
+        last = self._last_encoded
+        if last is not None and _is_same_append(last[0], append):
             return last[1]
         body = messages.encode(append)
-        self._last = (append, body)
+        self._last_encoded = (append, body)
         return body
 
     def end_iteration(self) -> None:
         """Reset the per-iteration limits and the encoding cache."""
         self._iteration_bytes.clear()
-        self._iteration_empty.clear()
-        self._last = None
+        self._heartbeats.clear()
+        self._last_encoded = None
 
     def drop_other_terms(self, term: int) -> None:
-        self._waiting = [w for w in self._waiting if (w.append or w.message).term == term]  # type: ignore[union-attr]
+        self._pending = [w for w in self._pending if (w.append or w.message).term == term]  # type: ignore[union-attr]
 
     def drop(self) -> None:
-        self._waiting.clear()
+        self._pending.clear()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._pending)
 
 
-def _same(one: AppendEntries, other: AppendEntries) -> bool:
+def _is_same_append(first: AppendEntries, second: AppendEntries) -> bool:
     """Compare two appends without their payloads, which within one iteration are determined by the log position."""
     return (
-        one.prev_index == other.prev_index
-        and len(one.entries) == len(other.entries)
-        and one.commit_index == other.commit_index
-        and one.term == other.term
-        and one.prev_term == other.prev_term
+        first.prev_index == second.prev_index
+        and len(first.entries) == len(second.entries)
+        and first.commit_index == second.commit_index
+        and first.term == second.term
+        and first.prev_term == second.prev_term
     )

@@ -52,12 +52,12 @@ RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 2.0
 CONNECT_TIMEOUT_S = 2.0
 # The longest that a normal handshake takes. More recent attempts are not replaced, or two nodes could keep redialling
 # each other forever.
-HANDSHAKE_S = 0.25
+HANDSHAKE_GRACE_S = 0.25
 # Nodes do not start simultaneously, so warnings about unreachable peers are suppressed for this long after startup.
-START_S = 5.0
+STARTUP_GRACE_S = 5.0
 # Peers are few and complete their handshakes quickly, so more than this suggests a port scan or a misconfiguration.
-STRANGERS_MAX = 64
-_NEEDS_TLS = refusal_frame(
+PENDING_HANDSHAKES_MAX = 64
+_TLS_REQUIRED_FRAME = refusal_frame(
     "tls_required",
     "this node only accepts TLS connections: start the connecting node with certificates (`kvstore serve --certs`)",
 )
@@ -154,7 +154,7 @@ class Transport:
         self._queue_bytes_max = queue_bytes_max
         self._frame_bytes_max = frame_bytes_max
         self._listener: Listener | None = None
-        self._ticking = Countdown(env.scheduler.call_later)
+        self._tick_timer = Countdown(env.scheduler.call_later)
         self._is_stopped = False
         self._links: dict[str, _Link] = {}
         self._accepted: dict[tuple[str, Purpose], Connection] = {}
@@ -162,7 +162,7 @@ class Transport:
         self._stream_acceptors: dict[Purpose, Callable[[str], StreamHandler]] = {}
         # All live connections, including those with a pending handshake.
         self._connections: dict[Connection, None] = {}
-        self._strangers: dict[Connection, None] = {}  # incoming connections only, oldest first
+        self._pending_handshakes: dict[Connection, None] = {}  # incoming connections only, oldest first
         self._is_flush_due = False
         self.refused: Counter[str] = Counter()
         self.dropped: Counter[str] = Counter()
@@ -176,9 +176,9 @@ class Transport:
                 self._env,
                 self._listen_address,
                 self._accept,
-                self._count_refusal,
-                _NEEDS_TLS,
-                lambda: STRANGERS_MAX,
+                self._record_rejection,
+                _TLS_REQUIRED_FRAME,
+                lambda: PENDING_HANDSHAKES_MAX,
                 "node",
                 lambda error: refusal_frame(error.code, error.message),
             )
@@ -186,7 +186,7 @@ class Transport:
             raise cannot_listen(self._listen_address, error) from error
         except ValueError as error:
             raise StartupError(f"cannot listen for peers: {error}") from error
-        self._ticking.start(TICK_S, self._tick)
+        self._tick_timer.start(TICK_S, self._tick)
 
     @property
     def address(self) -> str:
@@ -201,7 +201,7 @@ class Transport:
         self._is_stopped = True
         if self._listener is not None:
             self._listener.close()
-        self._ticking.stop()
+        self._tick_timer.stop()
         for link in self._links.values():
             self._drop_link(link)
         self._links.clear()
@@ -210,14 +210,14 @@ class Transport:
 
     # --- peers --------------------------------------------------------------------------------------------------------
 
-    def set_peers(self, peers: Mapping[str, str], others: Mapping[str, Sequence[str]] | None = None) -> None:
+    def set_peers(self, peers: Mapping[str, str], fallbacks: Mapping[str, Sequence[str]] | None = None) -> None:
         """Maintain connections to exactly these peers (name -> host:port), and recheck all open connections.
 
         A peer whose address has changed is redialled, unless the new address is already in use. `fallbacks` lists
         additional addresses to try for each peer.
         """
         assert self.identity.name not in peers, "a node is not a peer of itself"
-        addresses = {name: (address, *(others or {}).get(name, ())) for name, address in peers.items()}
+        addresses = {name: (address, *(fallbacks or {}).get(name, ())) for name, address in peers.items()}
         for name, link in list(self._links.items()):
             if name in peers and peers[name] in (link.addresses[0], link.at):
                 link.addresses = addresses[name]
@@ -235,10 +235,12 @@ class Transport:
         for connection in list(self._connections):
             if connection.is_open:
                 assert connection.peer_identity is not None
-                refusal = self._handler.judge(connection.peer_identity)
-                if refusal is not None:
+                rejection = self._handler.judge(connection.peer_identity)
+                if rejection is not None:
                     # Close a relay gracefully, so that it receives the response to the request that removed it.
-                    (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(error_for(*refusal))
+                    (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(
+                        error_for(*rejection)
+                    )
 
     def disconnect(self, peer: str, error: KvError) -> None:
         """Abort a peer's incoming message connection, which forces a new handshake."""
@@ -266,7 +268,7 @@ class Transport:
             self._env.scheduler.call_soon(self.flush)
         return True
 
-    def promise_flush(self) -> None:
+    def suppress_auto_flush(self) -> None:
         """Suppress the automatic flush, which costs a loop iteration, because the caller is about to call `flush`."""
         self._is_flush_due = True
 
@@ -283,7 +285,7 @@ class Transport:
 
     # --- dialling -----------------------------------------------------------------------------------------------------
 
-    def _connection(self, dial: tuple[str, Purpose] | None) -> Connection:
+    def _create_connection(self, dial: tuple[str, Purpose] | None) -> Connection:
         connection = Connection(
             self,
             self.introduce,
@@ -296,19 +298,19 @@ class Transport:
 
     def _dial(self, link: _Link) -> None:
         link.dialled_at = self._env.clock.monotonic()
-        link.connection = connection = self._connection((link.name, Purpose.MESSAGES))
+        link.connection = connection = self._create_connection((link.name, Purpose.MESSAGES))
         self._connect(link, connection)
 
     def _connect(self, link: _Link, connection: Connection) -> None:
-        where = f"cannot reach {link.name} at {link.at}"
+        context = f"cannot reach {link.name} at {link.at}"
 
-        def failed(error: OSError | KvError) -> None:
+        def on_error(error: OSError | KvError) -> None:
             if isinstance(error, KvError):
-                self.closed(connection, error_for(error.code, f"{where}: {error.message}"))
+                self.closed(connection, error_for(error.code, f"{context}: {error.message}"))
             else:
-                self.closed(connection, Unavailable(f"{where}: {error}"))
+                self.closed(connection, Unavailable(f"{context}: {error}"))
 
-        connect(self._env, link.at, lambda: connection, failed, CONNECT_TIMEOUT_S, is_plain=link.is_plain)
+        connect(self._env, link.at, lambda: connection, on_error, CONNECT_TIMEOUT_S, is_plain=link.is_plain)
 
     def _redial_later(self, link: _Link, error: KvError, was_open: bool) -> None:
         link.connection = None
@@ -317,8 +319,8 @@ class Transport:
             link.redial.start(RECONNECT_MIN_S, self._dial, link)
             return
         if not was_open:
-            tried = link.addresses.index(link.at) if link.at in link.addresses else -1
-            link.at = link.addresses[(tried + 1) % len(link.addresses)]
+            index = link.addresses.index(link.at) if link.at in link.addresses else -1
+            link.at = link.addresses[(index + 1) % len(link.addresses)]
             if link.at != link.addresses[0]:  # back off only after trying every address
                 link.redial.start(RECONNECT_MIN_S, self._dial, link)
                 return
@@ -345,7 +347,7 @@ class Transport:
             error = Unavailable(f"{peer} is not a peer of this node", code="member_unknown")
             self._env.scheduler.call_soon(handler.closed, error)
             return
-        connection = self._connection((peer, purpose))
+        connection = self._create_connection((peer, purpose))
         self._streams[connection] = handler
         self._connect(link, connection)
 
@@ -357,38 +359,38 @@ class Transport:
 
     def _accept(self) -> asyncio.Protocol:
         if self._is_stopped:
-            return _Closed()
-        if len(self._strangers) >= STRANGERS_MAX:
-            oldest = oldest_of_busiest_host({stranger: stranger.source for stranger in self._strangers})
-            del self._strangers[oldest]
+            return _AbortingProtocol()
+        if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
+            oldest = oldest_of_busiest_host({pending: pending.source for pending in self._pending_handshakes})
+            del self._pending_handshakes[oldest]
             oldest.abort(Unavailable("too many pending handshakes"))
-        connection = self._connection(None)
-        self._strangers[connection] = None
+        connection = self._create_connection(None)
+        self._pending_handshakes[connection] = None
         return connection
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
-        us, them = self.identity, hello.identity
+        local, remote = self.identity, hello.identity
         names = connection.certified_names
-        if names is not None and them.name not in names:
+        if names is not None and remote.name not in names:
             if not names:
-                return "certificate_missing", f"{them.name} did not present a node certificate"
-            return "certificate_mismatch", f"{them.name} presented a certificate for {', '.join(sorted(names))}"
-        if them.cluster_id != us.cluster_id:
-            return _other_cluster(us, them)
-        if connection.dialled and them.name != connection.peer:
-            return "member_unknown", f"the address of {connection.peer} belongs to {them.name}"
-        if not connection.dialled and hello.to != us.name:
-            return "member_unknown", f"this is {us.name}, not {hello.to}: the address belongs to another member"
-        if them.name == us.name:
-            return "node_identity_changed", f"two nodes are running under the name {us.name}"
+                return "certificate_missing", f"{remote.name} did not present a node certificate"
+            return "certificate_mismatch", f"{remote.name} presented a certificate for {', '.join(sorted(names))}"
+        if remote.cluster_id != local.cluster_id:
+            return _cluster_mismatch(local, remote)
+        if connection.dialled and remote.name != connection.peer:
+            return "member_unknown", f"the address of {connection.peer} belongs to {remote.name}"
+        if not connection.dialled and hello.to != local.name:
+            return "member_unknown", f"this is {local.name}, not {hello.to}: the address belongs to another member"
+        if remote.name == local.name:
+            return "node_identity_changed", f"two nodes are running under the name {local.name}"
         if not connection.dialled and hello.purpose not in (Purpose.MESSAGES, *self._stream_acceptors):
-            return "unknown_request", f"{us.name} does not accept {hello.purpose.name.lower()} streams"
-        return self._handler.accept(them)
+            return "unknown_request", f"{local.name} does not accept {hello.purpose.name.lower()} streams"
+        return self._handler.accept(remote)
 
     def opened(self, connection: Connection) -> None:
         peer, purpose = connection.peer, connection.purpose
         if not connection.dialled:
-            del self._strangers[connection]
+            del self._pending_handshakes[connection]
             older = self._accepted.get((peer, purpose))
             self._accepted[peer, purpose] = connection
             if older is not None:
@@ -423,7 +425,7 @@ class Transport:
         elif (
             link.connection is not None
             and not link.connection.was_open
-            and self._env.clock.monotonic() - link.dialled_at > HANDSHAKE_S
+            and self._env.clock.monotonic() - link.dialled_at > HANDSHAKE_GRACE_S
         ):
             link.connection.abort(Unavailable(f"redialling {peer}, which has just come online", code="closed"))
             link.at = link.addresses[0]
@@ -444,7 +446,7 @@ class Transport:
         del self._connections[connection]
         peer = connection.peer
         was_open = connection.was_open
-        self._strangers.pop(connection, None)
+        self._pending_handshakes.pop(connection, None)
         if self._accepted.get((peer, connection.purpose)) is connection:
             del self._accepted[peer, connection.purpose]
         handler = self._streams.pop(connection, None)
@@ -454,7 +456,7 @@ class Transport:
         else:
             link = None
         if not self._is_stopped:
-            self._count_end(connection, error, was_open)
+            self._record_close(connection, error, was_open)
             if link is not None and was_open:
                 self._handler.peer_down(peer)
             elif link is not None and self._was_refused_by_peer(connection):
@@ -464,44 +466,49 @@ class Transport:
 
     def _was_refused_by_peer(self, connection: Connection) -> bool:
         """Return whether the intended peer rejected an identity whose `member_at` is still current."""
-        names, said = connection.certified_names, connection.introduced
-        is_the_peer = names is None or connection.peer in names
-        return connection.was_refused and is_the_peer and said is not None and said.member_at == self.identity.member_at
+        names, identity = connection.certified_names, connection.sent_identity
+        is_expected_peer = names is None or connection.peer in names
+        return (
+            connection.was_refused
+            and is_expected_peer
+            and identity is not None
+            and identity.member_at == self.identity.member_at
+        )
 
     # --- counting and logging -----------------------------------------------------------------------------------------
 
-    def _count_end(self, connection: Connection, error: KvError, was_open: bool) -> None:
+    def _record_close(self, connection: Connection, error: KvError, was_open: bool) -> None:
         if not isinstance(error, Unavailable):
-            self._count_refusal(connection.peer, error)
+            self._record_rejection(connection.peer, error)
         elif was_open:
             if error.code != "closed":
                 self.dropped[error.code] += 1
             if error.code != "closed" or connection.purpose is Purpose.MESSAGES:
-                self._log_seldom("a peer connection ended", connection.peer, error)
+                self._warn("a peer connection ended", connection.peer, error)
         elif connection.dialled:
-            self._log_seldom("a peer cannot be reached", connection.peer, error)
+            self._warn("a peer cannot be reached", connection.peer, error)
         else:
-            self._count_refusal("", error)
+            self._record_rejection("", error)
 
-    def _count_refusal(self, peer: str, error: KvError) -> None:
+    def _record_rejection(self, peer: str, error: KvError) -> None:
         self.refused[error.code] += 1
         if error.code != "not_a_member":  # expected briefly while a node joins
-            self._log_seldom("a peer connection was refused", peer, error)
+            self._warn("a peer connection was refused", peer, error)
 
-    def _log_seldom(self, event: str, peer: str, error: KvError) -> None:
-        is_early = self._env.clock.monotonic() - self._created_at < START_S
-        if not (is_early and isinstance(error, Unavailable)):
+    def _warn(self, event: str, peer: str, error: KvError) -> None:
+        is_starting_up = self._env.clock.monotonic() - self._created_at < STARTUP_GRACE_S
+        if not (is_starting_up and isinstance(error, Unavailable)):
             self._log.warning(event, error.code, peer=peer, message=error.message)
 
     def _tick(self) -> None:
-        self._ticking.start(TICK_S, self._tick)
+        self._tick_timer.start(TICK_S, self._tick)
         for connection in list(self._connections):
             connection.tick()
 
 
-def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
+def _cluster_mismatch(local: Identity, remote: Identity) -> tuple[str, str]:
     """Return (error code, message) for two nodes whose cluster ids differ."""
-    for new, old in ((one, other), (other, one)):
+    for new, old in ((local, remote), (remote, local)):
         if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and new.node_id in old.founders:
             return "unavailable", f"{new.name} has not finished bootstrapping yet"
         if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and not old.cluster_id.startswith(NOT_BOOTSTRAPPED):
@@ -510,12 +517,12 @@ def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
                 f"{new.name} has lost its disk, remove it with `kvstore leave {new.name}`, then join it again"
             )
     return "wrong_cluster", (
-        f"{other.name} belongs to cluster {other.cluster_id}, but {one.name} belongs to {one.cluster_id}: they were "
+        f"{remote.name} belongs to cluster {remote.cluster_id}, but {local.name} belongs to {local.cluster_id}: they were "
         "bootstrapped with different members, cluster tokens or data directories"
     )
 
 
-class _Closed(asyncio.Protocol):
+class _AbortingProtocol(asyncio.Protocol):
     """Aborts an unwanted connection immediately."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -264,7 +264,7 @@ class _End:
 
     def _malformed(self, error: Exception) -> None:
         assert self._stream is not None
-        self._stream.close(Refused(f"this cannot be passed on: {error}", code="malformed_frame"), tell=True)
+        self._stream.close(Refused(f"this cannot be passed on: {error}", code="malformed_frame"), notify_peer=True)
 
 
 class _InFlight(NamedTuple):

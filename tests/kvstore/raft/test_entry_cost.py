@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.node import APPLY_TOGETHER_S, RaftNode
+from kvstore.raft.node import APPLY_BATCH_INTERVAL_S, RaftNode
 from kvstore.raft.wire.connection import Connection
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Answer
@@ -120,4 +120,4 @@ def test_a_busy_follower_applies_late_but_lets_no_read_wait() -> None:
     while not read.is_done:
         cluster.wait(cluster.propose(leader, "write"))
     assert follower.machine.applied_index >= committed
-    assert cluster.time.monotonic() - began < APPLY_TOGETHER_S
+    assert cluster.time.monotonic() - began < APPLY_BATCH_INTERVAL_S

@@ -16,8 +16,8 @@ from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
-from kvstore.raft.replicas import AWAY_S, RETRY_S, Replicas
-from kvstore.raft.timer import SOONEST_S, ResettableTimer
+from kvstore.raft.replicas import RECONNECT_GRACE_S, RETRY_S, Replicas
+from kvstore.raft.timer import DELAY_MIN_S, ResettableTimer
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
 from kvstore.system.env import Environment
@@ -157,7 +157,7 @@ def test_a_cancelled_or_distant_alarm_does_not_ring() -> None:
 
 
 def test_an_overdue_alarm_does_not_spin() -> None:
-    assert woken_at(set_to(-1.0)) == [SOONEST_S]
+    assert woken_at(set_to(-1.0)) == [DELAY_MIN_S]
 
 
 # --- replicas ---------------------------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ class World:
     def ask(self) -> None:
         """Do what the engine does while it regards the peer as connected."""
         if "b" in self.engine.connected:
-            self.replicas.needs_snapshot("b")
+            self.replicas.schedule_snapshot("b")
         self.replicas.step(self.time.now_s)
 
     def refused(self) -> World:
@@ -330,7 +330,7 @@ def test_the_log_is_not_kept_for_a_peer_that_does_not_follow(how: str) -> None:
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
     if how == "away":
         world.transport.gone.add("b")
-        world.time.advance(AWAY_S - 1)
+        world.time.advance(RECONNECT_GRACE_S - 1)
         assert world.replicas.lowest_needed(90) == 50, "it may only be restarting"
         world.time.advance(2)
     elif how == "removed":

@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 
 from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RESET_PAYLOAD, decode_segment_header
-from kvstore.raft.preflight import checked
+from kvstore.raft.preflight import open_checked
 from kvstore.server.assembly import open_read_only
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
@@ -26,7 +26,7 @@ _POLL_S = 0.05
 
 def flip_flushed_entry(data_dir: Path) -> int:
     """Flip a bit in the oldest flushed payload of a stopped node's log. Return its index, or 0 if there is none."""
-    with checked(SystemFiles(), str(data_dir), partial(open_read_only, RocksStorage)) as (wal, machine):
+    with open_checked(SystemFiles(), str(data_dir), partial(open_read_only, RocksStorage)) as (wal, machine):
         at = int(wal.entries[0][0] == RESET_PAYLOAD)  # a snapshot's placeholder has no payload on the disk
         if machine is None or wal.first_index + at > min(machine.applied_index, wal.last_index - 1):
             return 0

@@ -1548,7 +1548,7 @@ class Nemesis:
 
         def want() -> None:
             if raft.is_leader:
-                raft._replicas.needs_snapshot(peer)
+                raft._replicas.schedule_snapshot(peer)
                 raft._wake()
 
         leader.process.run(want)

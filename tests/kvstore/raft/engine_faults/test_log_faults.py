@@ -21,7 +21,7 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.sync import VERY_SLOW_S
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.node import APPLY_TOGETHER_S
+from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, Lone, acked, append, data
@@ -229,7 +229,7 @@ def test_fault_05_ours_commits_only_as_far_as_the_leader_says() -> None:
     leader = ScriptedPeer(cluster, "a", "b")
     assert node.committed == 1
     leader.ask("b", append(2, (6, 1), (2, data(7)), (2, data(8)), commit=6), AppendReply)
-    cluster.time.advance(2 * APPLY_TOGETHER_S)
+    cluster.time.advance(2 * APPLY_BATCH_INTERVAL_S)
     assert (node.committed, node.machine.applied_index) == (6, 6)
 
 

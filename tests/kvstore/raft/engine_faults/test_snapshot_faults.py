@@ -131,7 +131,7 @@ def test_fault_15_ours_installs_no_snapshot_that_its_log_covers() -> None:
     entries = [(1, data(index)) for index in range(2, 201)]
     assert leader.ask("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
     offered = Checkpoint(150, 1, configuration("abc").encode())
-    assert node.snapshot_held(offered)
+    assert node.is_snapshot_redundant(offered)
     # The log may also have caught up while the snapshot was on its way.
     ended: list[Any] = []
     node.snapshot_received("a", offered, "/data/state/state-7", ended.append)
@@ -147,8 +147,8 @@ def test_fault_15_ours_installs_no_snapshot_older_than_its_commits() -> None:
     leader.ask("b", append(1, (1, 0), *[(1, data(index)) for index in range(2, 21)], commit=20), AppendReply)
     cluster.machine("b").flush()
     cluster.wal("b").drop_before(15, 0)
-    assert node.snapshot_held(Checkpoint(10, 1, b""))
-    assert not node.snapshot_held(Checkpoint(21, 1, b""))
+    assert node.is_snapshot_redundant(Checkpoint(10, 1, b""))
+    assert not node.is_snapshot_redundant(Checkpoint(21, 1, b""))
 
 
 def test_fault_15_ours_replaces_a_conflicting_log() -> None:

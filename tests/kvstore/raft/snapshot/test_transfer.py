@@ -511,8 +511,8 @@ def test_wire_round_trip() -> None:
     chunk = wire.decode(wire.encode_chunk(3, 2**40, b"data"))
     assert isinstance(chunk, wire.Chunk)
     assert (chunk.file, chunk.offset, chunk.data) == (3, 2**40, b"data")
-    assert wire.is_whole(chunk)
-    assert not wire.is_whole(chunk._replace(data=b"dbta"))
+    assert wire.is_intact(chunk)
+    assert not wire.is_intact(chunk._replace(data=b"dbta"))
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../x", "/etc/x", "a\0b", "x" * 256, "é" * 128])

@@ -50,7 +50,7 @@ class Node:
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         return None
 
-    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+    def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         return False
 
     def snapshot_received(

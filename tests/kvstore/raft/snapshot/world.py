@@ -132,7 +132,7 @@ class Node:
         self.offers.append((peer, checkpoint))
         return self.refuse_offer
 
-    def snapshot_held(self, checkpoint: Checkpoint) -> bool:
+    def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         return self.machine.applied_index >= checkpoint.index
 
     def snapshot_received(

@@ -13,7 +13,7 @@ import pytest
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.raft.wire import connection as connection_module
 from kvstore.raft.wire.connection import Connection, Identity, Purpose
-from kvstore.raft.wire.transport import START_S, Transport
+from kvstore.raft.wire.transport import STARTUP_GRACE_S, Transport
 from kvstore.system.env import Environment, SystemFiles
 from kvstore.system.tls.transport import oldest_of_busiest_host
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
@@ -165,7 +165,7 @@ def test_a_healthy_start_logs_no_warnings(world: World) -> None:
     """The nodes of a new cluster do not start at the same moment."""
     (first,) = world.add("n1")
     first.transport.set_peers({"n2": "n2:1"})
-    world.time.advance(START_S - 1.0)
+    world.time.advance(STARTUP_GRACE_S - 1.0)
     (second,) = world.add("n2")
     second.transport.set_peers({"n1": "n1:1"})
     world.time.run_until(world.are_joined)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.raft.wire.transport import START_S, Identity, Transport
+from kvstore.raft.wire.transport import STARTUP_GRACE_S, Identity, Transport
 from kvstore.system.env import Environment, SystemFiles
 from kvstore.system.tls.transport import Tls
 from tests.kvstore.raft import cluster as raft_cluster
@@ -105,7 +105,7 @@ def test_a_node_cannot_pretend_to_be_another(pki: Pki, files: str, ca: str, code
     real = cluster.start("n2", pki.tls("n2"))
     # `Pki.tls` takes the name from the file, so the false node does not notice its mistake.
     false = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
-    cluster.time.advance(START_S + 5)
+    cluster.time.advance(STARTUP_GRACE_S + 5)
     assert real.up == false.up == set()
     assert real.transport.refused[code]
     assert code in {line["code"] for line in real.lines}
@@ -158,7 +158,7 @@ def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
 def test_a_node_without_tls_is_refused_once_all_must_have_it(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     plain, strict = cluster.start("n1", None), cluster.start("n2", pki.tls("n2"))
-    cluster.time.advance(START_S + 5)
+    cluster.time.advance(STARTUP_GRACE_S + 5)
     assert plain.up == strict.up == set()
     assert set(strict.transport.refused) == {"tls_required", "tls_not_offered"}
     assert set(plain.transport.refused) == {"tls_required", "tls_not_offered"}
@@ -168,5 +168,5 @@ def test_errors_say_what_to_do(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     cluster.start("n1", None)
     strict = cluster.start("n2", pki.tls("n2"))
-    cluster.time.advance(START_S + 5)
+    cluster.time.advance(STARTUP_GRACE_S + 5)
     assert any("kvstore serve --certs" in line["message"] for line in strict.lines)

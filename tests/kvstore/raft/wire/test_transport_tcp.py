@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.wire.transport import HANDSHAKE_S, Identity, Transport
+from kvstore.raft.wire.transport import HANDSHAKE_GRACE_S, Identity, Transport
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
 from tests.support.patience import PATIENCE_S, until
@@ -115,7 +115,7 @@ async def test_peers_behind_names_that_are_slow_to_look_up(env: Environment) -> 
         looked_up.append(host)
         if host == "never":
             never.wait(PATIENCE_S)
-        time.sleep(2 * HANDSHAKE_S)
+        time.sleep(2 * HANDSHAKE_GRACE_S)
         return socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
 
     nodes = []

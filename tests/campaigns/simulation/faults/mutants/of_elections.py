@@ -161,4 +161,4 @@ def removed_node_is_not_told(patches: Patches) -> None:
 @mutant("G14a", aim="stalled disks")
 def stalled_leader_stays(patches: Patches) -> None:
     """A leader whose disk hangs keeps sending heartbeats, and does not hand leadership to a faster voter."""
-    patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster, self._stepped_aside)", "pass"))
+    patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster, self._on_stall_transfer_done)", "pass"))

@@ -110,7 +110,7 @@ def leader_counts_unsynced_entries(patches: Patches) -> None:
 @mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
     """A sole voter ticks, commits and responds before its disk has the entries."""
-    patches.rewrite(RaftNode, "_waits_for_disk", ("return self._sole_voter and", "return False and"))
+    patches.rewrite(RaftNode, "_must_wait_for_sync", ("return self._sole_voter and", "return False and"))
     patches.rewrite(
         RaftNode,
         "committed",
@@ -139,10 +139,10 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
         RaftNode,
         "snapshot_offered",
         (
-            "    return self._why_not_believed(",
+            "    return self._validate_snapshot(",
             "    reply = AppendReply(self._engine.term, checkpoint.index + 1, True)\n"
             "    self._outbox.add(peer, reply, self._wal.position)\n"
-            "    return self._why_not_believed(",
+            "    return self._validate_snapshot(",
         ),
     )
 

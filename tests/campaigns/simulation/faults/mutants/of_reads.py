@@ -16,7 +16,7 @@ def reads_without_a_quorum(patches: Patches) -> None:
     """A leader serves reads without asking whether it still leads."""
     patches.rewrite(
         ReadIndex,
-        "_take_ready",
+        "_complete_rounds",
         ("while self._rounds and self.members.has_quorum(self._rounds[0].acks):", "while self._rounds:"),
     )
 

@@ -21,7 +21,9 @@ mutant = catalogue.mutant
 def acknowledgement_before_the_sync(patches: Patches) -> None:
     """A follower acknowledges entries before they are synced."""
     patches.rewrite(
-        RaftNode, "_send_after", ("self._outbox.add(peer, message, wal.position)", "self._outbox.add(peer, message, 0)")
+        RaftNode,
+        "_send_when_durable",
+        ("self._outbox.add(peer, message, wal.position)", "self._outbox.add(peer, message, 0)"),
     )
 
 
