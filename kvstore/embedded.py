@@ -1,14 +1,14 @@
-"""A store inside this process: one node without sockets, with the same `Client` as for a cluster.
+"""An in-process store: a single node without sockets, accessed through the same `Client` as a cluster.
 
-No other module knows both the client and the server. The server is imported when a store is opened, so a program that
-only connects to a cluster does not load it.
+This module connects the client directly to the server. The server is imported only when a store is opened, so programs
+that just connect to a cluster do not load it.
 
-The node runs on the event loop on which the store was opened. It is closed when that loop ends, at the latest. It has
-the same parts as a node of a cluster, except for the listeners: the same log, synced before a write is acknowledged,
-the same state machine, the same sessions. A single node is its own majority.
+The node runs on the event loop that opened it, and is closed no later than that loop. Apart from having no listeners,
+it is an ordinary node that forms its own majority: it uses the same state machine and sessions, and syncs its log
+before acknowledging a write.
 
-Clients that open the same directory on the same loop share the node, and the last one closes it. So a cell of a
-notebook can run again while objects of its first run are still in use.
+Clients that open the same directory on the same loop share the node, and the last to close stops it. This lets a
+notebook cell be rerun while objects from its previous run are still in use.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ if TYPE_CHECKING:
     from kvstore.system.env import Files, LoopScheduler
 
 _ADDRESS = "embedded"
-# A single node need not wait for others. These are the shortest times that the engine accepts: it needs an election
-# timeout above three heartbeats.
+# A single node has no peers to wait for, so use the shortest timings that the engine accepts. The election timeout must
+# exceed three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
-# SQLite's `:memory:`, a URL, or `host:port`. A new, empty store with such a name would hide the mistake.
+# Matches SQLite's `:memory:`, a URL or `host:port`. Creating a directory with such a name would hide the mistake.
 _NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
-# The stores that this process has open, by the real paths of their directories.
+# Keyed by the real path of the data directory.
 _open_here: dict[str, _Store] = {}
-# The id of the process that has opened a store: this one, or a parent from which it was forked.
+# The id of the process that opened a store, if any. After a fork, this is the parent's.
 _opened_in: list[int] = []
 
 
 class _Store:
-    """The node in a directory, and the clients that share it. All of them are on the same loop."""
+    """A node and the clients that share it, all on one event loop."""
 
     def __init__(self, place: str, quota_bytes: int) -> None:
         self.loop = asyncio.get_running_loop()
@@ -64,11 +64,11 @@ class _Store:
         self.clients: set[EmbeddedClient] = set()
         self.changing = asyncio.Lock()  # held while the node starts or stops
         self.running: tuple[ServerNode, LoopScheduler] | None = None
-        self.lock_file = 0  # its inode
+        self.lock_file = 0
         tell_of_forks(self)
 
     def why_not_shared(self, quota_bytes: int) -> str:
-        """Return why another client cannot use this store now, and what to do. Empty if it can."""
+        """Return why another client cannot share this store, or an empty string if it can."""
         if self.loop.is_closed():
             return (
                 "its event loop was closed before the store, so only a new process can open it. Next time, await "
@@ -77,13 +77,13 @@ class _Store:
         if self.loop is not asyncio.get_running_loop():
             return "it runs on another event loop, or with a blocking client. Use that client, or close it first"
         if self.running is not None and self.lock_file != _lock_file(self.place):
-            return "the directory was deleted or replaced meanwhile. Close all its clients, or start the process again"
+            return "the directory has been deleted or replaced. Close all its clients, or restart the process"
         if quota_bytes != self.quota_bytes:
-            return f"it has quota_bytes={self.quota_bytes}. Give the same number, or close all its clients first"
+            return f"it has quota_bytes={self.quota_bytes}. Pass the same value, or close all its clients first"
         return ""
 
     async def leave(self, client: EmbeddedClient) -> None:
-        """Stop the node, unless another client uses it."""
+        """Remove a client, and stop the node if it was the last."""
         self.clients.discard(client)
         async with self.changing:
             try:
@@ -99,11 +99,11 @@ class _Store:
                     del _open_here[self.place]
 
     def _forked(self) -> object:
-        """Forget the store in a child process. It still belongs to the parent."""
+        """Abandon the store in a forked child, because it still belongs to the parent."""
         if self.running is not None:
-            # Closing RocksDB waits for its threads, which the child does not have. So nothing may close it, not even
-            # the end of the interpreter. An additional reference keeps the object alive for ever.
-            import ctypes  # loaded already, when the store was opened
+            # Closing RocksDB would wait for threads that do not exist in the child. Leak a reference so that it is
+            # never closed, even at interpreter exit.
+            import ctypes  # already loaded by `_start_node`
 
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.running))
         _open_here.clear()
@@ -111,7 +111,7 @@ class _Store:
 
 
 def _lock_file(place: str) -> int:
-    """Return the inode of a store's lock, or 0 if there is none. No other file gets it while the store is open."""
+    """Return the lock file's inode, or 0 if it is missing. The inode cannot be reused while the store is open."""
     try:
         return os.stat(f"{place}/LOCK").st_ino
     except OSError:
@@ -119,14 +119,14 @@ def _lock_file(place: str) -> int:
 
 
 class EmbeddedClient(DualClient):
-    """A `Client` of a store in this process. The first client opens the store, and the last one closes it."""
+    """A `Client` for an in-process store. The first client opens the store, and the last one closes it."""
 
     def __init__(self, path: str, *, timeout_s: float, quota_bytes: int) -> None:
-        if not isinstance(quota_bytes, (int, float)) or not quota_bytes >= 0:  # this also refuses nan
+        if not isinstance(quota_bytes, (int, float)) or not quota_bytes >= 0:  # negated in order to reject NaN
             raise ValueError(f"quota_bytes must be a number of bytes, or 0 for no limit, not {quota_bytes!r}")
         self._path = path
         self._quota_bytes = quota_bytes
-        self._place = os.path.realpath(path)  # the same for all links that lead to the directory
+        self._place = os.path.realpath(path)
         self._connector_here = EmbeddedConnector()
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._connector_here)
         self._home: asyncio.AbstractEventLoop | None = None
@@ -142,12 +142,12 @@ class EmbeddedClient(DualClient):
             await self._open_store()
         elif self._closed:
             raise Unavailable(
-                "this store is being closed: wait for the end of `close` before you open it again", code="closed"
+                "this store is being closed: wait for `close` to finish before reopening it", code="closed"
             )
         await super().start()
 
     async def close(self) -> None:
-        """Cancel all calls, and close the store. May be called twice."""
+        """Cancel all calls and close the store. Safe to call more than once."""
         home = self._home
         if home is not None and home is not asyncio.get_running_loop():
             if not home.is_running():
@@ -174,12 +174,12 @@ class EmbeddedClient(DualClient):
     def _not_here(self) -> RuntimeError:
         home = "an event loop that has closed" if self._home and self._home.is_closed() else "another event loop"
         return RuntimeError(
-            f"the store in {self._path} was opened on {home}, so this call did nothing: use and close it on one loop, "
-            "or open it with `kvstore.open_embedded_sync`, whose calls may come from any thread"
+            f"the store in {self._path} was opened on {home}: use and close it on a single loop, or open it with "
+            "`kvstore.open_embedded_sync`, which works from any thread"
         )
 
     def _forked(self) -> object:
-        """Forget the store in a child process. It still belongs to the parent."""
+        """Abandon the store in a forked child, because it still belongs to the parent."""
         parents = (self._connector_here, self._end_of_home)
         self._connector = self._connector_here = EmbeddedConnector()
         self._home = self._end_of_home = None
@@ -204,11 +204,11 @@ class EmbeddedClient(DualClient):
             await clean_up(store.leave(self))
             raise
         self._home = store.loop
-        if self._end_of_home is None:  # two tasks may start the client at once
+        if self._end_of_home is None:  # two tasks may start the client concurrently
             self._end_of_home = at_end_of_loop(lambda: self._close_store(store))
 
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
-        import ctypes  # noqa: F401  # for `_forked`: between a fork and its child nothing new should be loaded
+        import ctypes  # noqa: F401  # preload, because importing in a fork handler is unsafe
 
         try:
             from kvstore.server.assembly import build_node
@@ -229,8 +229,7 @@ class EmbeddedClient(DualClient):
             name=EMBEDDED_NODE,
             data_dir=self._path,
             founding_id=bootstrap_hash([EMBEDDED_NODE], "") if is_new else "",
-            # Used until the log names the members. The log of a store that was closed right after its creation does
-            # not.
+            # A fallback for a log without a configuration, as when the store was closed right after its creation.
             members=(Member(EMBEDDED_NODE, "", "", "", True),),
             heartbeat_ms=_HEARTBEAT_MS,
             election_min_ms=_ELECTION_MIN_MS,
@@ -247,38 +246,38 @@ class EmbeddedClient(DualClient):
             scheduler.close()
             if isinstance(error, StartupError) and error.code == "data_dir_mismatch":
                 raise StartupError(
-                    f"{self._path} belongs to a node of a cluster: start the node with `kvstore serve`, and connect to "
+                    f"{self._path} belongs to a cluster node: start the node with `kvstore serve`, and connect to "
                     "it. To use its data in this program, restore a backup with `kvstore restore`, without --name",
                     code=error.code,
                 ) from error
             if isinstance(error, StartupError) and error.code == "data_dir_in_use":
                 raise StartupError(
-                    f"another process has opened the store in {self._path}, and only one process can: close it there. "
-                    "For several processes, run a cluster (`kvstore dev --nodes 1` is enough), and connect to it",
+                    f"another process has opened the store in {self._path}: close it there first. To share data "
+                    "between processes, run a cluster (`kvstore dev --nodes 1` is enough) and connect to it",
                     code=error.code,
                 ) from error
             raise
         return node, scheduler
 
     def _check_can_open(self) -> None:
-        if not threading.main_thread().is_alive():  # the interpreter is ending, and starts no more threads
+        if not threading.main_thread().is_alive():  # threads cannot start during interpreter shutdown
             raise StartupError(
-                "a store cannot be opened while the program ends, such as in a function of `atexit`: open it earlier"
+                "a store cannot be opened during interpreter shutdown, such as in an `atexit` handler: open it earlier"
             )
         if _opened_in and _opened_in[0] != os.getpid():
             raise StartupError(
                 "this process was forked from one that had opened an embedded store, and RocksDB does not work after a "
-                "fork: fork before you open a store, or start the process with multiprocessing's method `spawn`"
+                "fork: fork before you open a store, or start the process with multiprocessing's `spawn` method"
             )
 
     def _make_files(self) -> Files:
-        """Return the file system for the store. A test of power loss replaces it."""
+        """Return the store's file system. Tests override this to inject faults."""
         from kvstore.system.env import SystemFiles
 
         return SystemFiles()
 
     async def _close_store(self, store: _Store) -> None:
-        """Leave the store, but do not close the client. It can open the store again, also on another loop."""
+        """Release the store without closing the client, which can then reopen it on any loop."""
         if self._state is not None:
             await self._state.close()
         self._connector_here.node = self._home = self._end_of_home = None
@@ -292,7 +291,7 @@ class _NoListener:
 
 
 class _NoNetwork:
-    """The network of a node without peers. Nobody can connect, and no address can be reached."""
+    """A stub network that accepts no connections and reaches no address."""
 
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> _NoListener:
         return _NoListener()
@@ -308,7 +307,7 @@ class _NoNetwork:
 
 
 class EmbeddedConnector:
-    """Opens channels to a node in this process; a `connection.Connector`."""
+    """A `connection.Connector` for an in-process node."""
 
     def __init__(self, node: ServerNode | None = None) -> None:
         self.node = node
@@ -331,7 +330,7 @@ class EmbeddedConnector:
 
 
 class EmbeddedChannel:
-    """Carries frames to a node in this process; a `connection.Channel`."""
+    """A `connection.Channel` to an in-process node."""
 
     def __init__(self, node: ServerNode, events: ConnectionEvents, ended: Callable[[EmbeddedChannel], None]) -> None:
         self._node = node
@@ -341,7 +340,7 @@ class EmbeddedChannel:
         self._receivers = Receivers()
         self._sending = False
         self._closed = False
-        self.actor = 1  # the node itself: the program that has opened a store may do everything
+        self.actor = 1  # act as the node itself, which has full access
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._closed:
@@ -361,7 +360,7 @@ class EmbeddedChannel:
 
     @property
     def silent(self) -> bool:
-        return False  # the node runs on the same loop as its client, so if one stands still, the other does too
+        return False  # node and client share a loop, so neither can stall alone
 
     def close(self, reason: str) -> None:
         """Close the channel in the next loop iteration, as a connection would."""
@@ -370,7 +369,7 @@ class EmbeddedChannel:
             self._loop.call_soon(self._end, reason)
 
     def _reply(self, frame: ServerFrame) -> None:
-        # The node may respond before `handle` returns. The sender must not get the response that early.
+        # Defer a synchronous response, because the sender does not expect it before `send` returns.
         if self._sending:
             self._loop.call_soon(self._deliver, frame)
         else:
@@ -405,8 +404,7 @@ class EmbeddedChannel:
 
 
 class LibraryLog:
-    """Passes the node's log to Python's `logging`, under the name `kvstore`, so that the program decides where it
-    goes."""
+    """Forwards the node's log to the standard `kvstore` logger, which the application can configure."""
 
     def __init__(self) -> None:
         self._logger = logging.getLogger("kvstore")
@@ -428,9 +426,9 @@ def _directory(path: str | os.PathLike[str]) -> str:
     """Return the absolute path. Raises `StartupError` for an address or `:memory:`, unless such a directory exists."""
     place = absolute_path(path)
     if _NOT_A_DIRECTORY.fullmatch(os.fsdecode(path)) and not os.path.isdir(place):
-        raise StartupError(  # it does not repeat the text, because a URL may have a secret
-            'an embedded store needs the path of a directory, such as "shop.data", and has no mode in memory. For the '
-            "address of a cluster, use `kvstore.connect` or `kvstore.connect_sync`"
+        raise StartupError(  # omit the path, which may be a URL containing a secret
+            "an embedded store needs the path of a directory, and has no in-memory mode. To connect to a cluster, "
+            "use `kvstore.connect` or `kvstore.connect_sync`"
         )
     return place
 
@@ -438,7 +436,7 @@ def _directory(path: str | os.PathLike[str]) -> str:
 def open_embedded(
     path: str | os.PathLike[str], *, timeout_s: float = defaults.TIMEOUT_S, quota_bytes: int = defaults.QUOTA_BYTES
 ) -> EmbeddedClient:
-    """Return a client of a store inside this process, which keeps its data in the directory `path`.
+    """Return a client for an in-process store, which keeps its data in the directory `path`.
 
         async with kvstore.open_embedded("shop.data") as kv:
             await kv.put(b"user/1", b"Ada")
@@ -448,7 +446,7 @@ def open_embedded(
 
     The store is as durable and transactional as a cluster, but not replicated. A missing directory is created.
     `timeout_s` is the default `timeout` of every call, in seconds. `quota_bytes` limits the size of the store,
-    including its history; 0 means no limit. A full store refuses new records (`quota_exceeded`), but still accepts
+    including its history; 0 means no limit. A full store rejects new records (`quota_exceeded`), but still accepts
     deletes and reads.
 
     Only one process at a time can open a directory. Opening raises `StartupError` with the code `data_dir_in_use` if
@@ -462,7 +460,7 @@ def open_embedded(
 def open_embedded_sync(
     path: str | os.PathLike[str], *, timeout_s: float = defaults.TIMEOUT_S, quota_bytes: int = defaults.QUOTA_BYTES
 ) -> SyncClient:
-    """Return a blocking client of a store inside this process. All threads of the process can share it.
+    """Return a blocking client for an in-process store. All threads of the process can share it.
 
         kv = kvstore.open_embedded_sync("shop.data")
         kv.put(b"user/1", b"Ada")
@@ -470,7 +468,7 @@ def open_embedded_sync(
 
     The first call opens the store. See `open_embedded` for the arguments and errors.
     """
-    place = _directory(path)  # absolute now, because the working directory may change before the first call
+    place = _directory(path)  # resolve now, in case the working directory changes before first use
     return SyncClient(
         lambda: EmbeddedClient(place, timeout_s=timeout_s, quota_bytes=quota_bytes), os.path.realpath(place)
     )

@@ -1,17 +1,17 @@
-"""Fair shares of a pool: how much one caller may hold of something that all callers need, such as sessions or memory.
+"""Fair sharing of limited resources, such as sessions and memory, between callers.
 
-One rule serves all pools of a node and of a gateway:
+Every pool in a node or gateway follows the same rules:
 
-- The last eighth of a pool is the **reserve**. Only admins get it, so they can always remove a key that does harm.
-- Of the rest, a caller may hold as much as it leaves free. So one caller gets at most 7/16 of the pool, and a second
-  one half of what is left then. A caller who needs little finds room, even if some others take all that they can.
+- The last eighth is the **reserve**. Only admins can use it, so that they can always remove an abusive key.
+- Of the remainder, a caller may hold as much as it leaves free. One caller can thus take at most 7/16 of the pool, and
+  a second half of what is left, so light users find room even when several others take all they can.
 
 Admins may use the whole pool. In a cluster without access keys, every client is an admin.
 
-This is the "dynamic threshold" by which network switches share their buffers (Choudhury and Hahne, 1998). It needs no
-setting, and does not have to know how many callers there are. It is pure, so the state machine uses it as well.
+This is the "dynamic threshold" scheme used for network switch buffers (Choudhury and Hahne, 1998). It needs no tuning
+or knowledge of the number of callers, and is deterministic, so the state machine can use it too.
 
-Time is a pool too, but nobody gives it back. So it has a rule of its own: see `TimeShares`.
+CPU time is never released, so it is shared differently: see `TimeShares`.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from itertools import chain
 from typing import Generic, Protocol, TypeVar
 
 Caller = Hashable
-"""The holder of a fair share: the number or the name of an access key, or `ADMINS`."""
+"""An access key's number or name, or `ADMINS`."""
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
-# While others need the time, a caller gets one part of this many. The others are promised a third of their throughput.
-# Three parts are too few for that: a caller also causes work that is not charged to it, such as the gateway's sweep.
+# Under contention, a caller gets a quarter of the time. The others are guaranteed a third of their throughput, which a
+# factor of 3 does not achieve, because callers also cause uncharged work such as the gateway's sweep.
 _TIME_PARTS = 4
-# A debt of this size is allowed. It is 0.2 s of work: more than a garbage collection and some large requests take.
+# The debt allowed before throttling. It equals 0.2 s of work, enough for a GC pause and a few large requests.
 BURST_S = 0.8
-# The longest wait. Clients give up after about 5 s, and the request that has waited needs time as well.
+# The longest wait. Clients time out after about 5 s, and the delayed request still needs time to run.
 DEBT_S_MAX = 3.0
-# No step holds a loop for longer (`tests.campaigns.costs`). If one seems to, the process was stopped, and no caller is
-# at fault.
+# No step blocks the loop for longer (`tests.campaigns.costs`). A longer measurement means that the process was
+# suspended, which is not the caller's fault.
 STEP_S_MAX = 0.1
-# A client that sends one request after the other is heard of within this time.
+# A client that sends requests back to back is seen at least once per interval.
 LOOK_S = 0.01
-# The larger a debt, the more the others lose if it is cancelled by mistake. So their silence must last longer, by this
-# part of the debt above `BURST_S`: up to a quarter of a second.
+# Wrongly forgiving a large debt hurts the others more, so they must first be idle for this fraction of the debt above
+# `BURST_S`, which is at most a quarter of a second.
 _SILENCE_PART = 0.1
-# How long a caller may receive in each `LOOK_S` while it waits. This is enough for some thousand keep-alives a second.
+# Socket reading time per check interval for a throttled caller, enough for a few thousand keep-alives a second.
 _RECEIVE_S = LOOK_S / 20
-# To read a change takes up to this many times as long as to apply it.
+# Reading a change costs at most this multiple of applying it.
 _READING_FACTOR = 2
-# For this time, a caller is expected to do again what it has done.
+# How long a caller's past activity is taken to predict its behaviour.
 _RECENT_S = 10.0
-# A cluster has 1,000 access keys, and each has two accounts at a node. Only addresses of strangers can be more.
+# A cluster has at most 1,000 access keys, with two accounts each. Only anonymous clients' addresses can exceed this.
 _ACCOUNTS_MAX = 4096
 
 
 class Usage:
-    """How much each caller holds of one pool, in any unit. `total` is the sum."""
+    """Tracks how much of a pool each caller holds, in any unit."""
 
     __slots__ = ("_held", "total")
 
@@ -62,14 +62,14 @@ class Usage:
         self.total = 0
 
     def allows(self, limit: int, caller: Caller, more: int = 1) -> bool:
-        """Return whether the caller may take `more` of a pool of the size `limit`."""
+        """Return whether the caller may take another `amount` from a pool of size `limit`."""
         if caller == ADMINS:
             return self.total + more <= limit
         left_free = limit * 7 // 8 - self.total - more
-        return self._held.get(caller, 0) + more <= left_free + 1  # of an odd number, it gets the larger half
+        return self._held.get(caller, 0) + more <= left_free + 1  # round in the caller's favour
 
     def add(self, caller: Caller, more: int = 1) -> None:
-        """Note that the caller has taken `more`. If that is negative, it has given something back."""
+        """Record that the caller has acquired `amount`, or released it if negative."""
         self.total += more
         if held := self._held.get(caller, 0) + more:
             self._held[caller] = held
@@ -77,7 +77,7 @@ class Usage:
             self._held.pop(caller, None)
 
     def largest(self) -> Caller:
-        """Return the caller who holds most. Raises `ValueError` if nobody holds anything."""
+        """Return the caller with the highest usage. Raises `ValueError` if the pool is unused."""
         return max(self._held, key=self._held.__getitem__)
 
     def copy(self) -> Usage:
@@ -95,12 +95,12 @@ _Item = TypeVar("_Item", bound=_OfCaller)
 
 
 class FairQueue(Generic[_Item]):
-    """A queue that serves its callers round robin. The items of each caller keep their order."""
+    """A queue that is round-robin across callers, and FIFO for each caller."""
 
     __slots__ = ("_count", "_queues")
 
     def __init__(self) -> None:
-        self._queues: dict[Caller, deque[_Item]] = {}  # the first one is next
+        self._queues: dict[Caller, deque[_Item]] = {}  # in service order
         self._count = 0
 
     def __len__(self) -> int:
@@ -135,66 +135,66 @@ class FairQueue(Generic[_Item]):
 
 
 def keep_alives_of(account: int) -> int:
-    """Return the account for the keep-alives of a key. They do not wait for the debts of its other requests."""
+    """Return a key's separate account for keep-alives, which are not throttled along with its other requests."""
     return 2 * ADMINS - account
 
 
 @dataclass(slots=True)
 class Account:
-    """The time of one caller, in seconds. `used_s` and `waited_s` only grow. The debt is `paid_at` minus now."""
+    """One caller's time accounting. `used_s` and `waited_s` are cumulative, and the debt is `paid_at - now`."""
 
     used_s: float = 0.0
     waited_s: float = 0.0
     paid_at: float = 0.0
     seen_at: float = 0.0
     costly_until: float = 0.0
-    receive_s: float = 0.0  # how long it may still receive, while it waits
-    settled_s: float = 0.0  # the part of all entries' time that earns no refund: it was its own, or was refunded
+    receive_s: float = 0.0  # remaining socket reading budget while throttled
+    settled_s: float = 0.0  # log entry time that earns no refund: the caller's own, or already refunded
     waiters: dict[Callable[[], object], None] = field(default_factory=dict)
     receivers: dict[Callable[[], object], None] = field(default_factory=dict)
 
 
 class TimeShares:
-    """Shares the time of one process: a caller that has used much of it waits while others need it.
+    """Shares a process's time by throttling heavy callers while others are active.
 
-        if not time.waits(caller, go_on):
-            began = time.now()
-            ...  # one step of its work
-            time.charge_step(caller, began)
+        if not time.must_wait(caller, resume):
+            started_at = time.now()
+            ...  # one step of the caller's work
+            time.charge_step(caller, started_at)
 
-    Example: a request takes 0.5 s. If another caller is active, the first one then waits for 2 s.
+    For example, after a request that took 0.5 s, its caller waits 2 s if another caller is active.
 
-    - Each second of work is a debt of `_TIME_PARTS` seconds, which the clock pays off (a leaky bucket). So a caller
-      that needs less than a quarter of the time never waits.
-    - If its debt is over `BURST_S`, a caller waits until the debt is paid. If no caller with less than half of this
-      debt was active lately, the debt is cancelled instead. So a caller is not slowed when it is alone, or beside
-      others that are as busy.
-    - If the others fall silent during the wait, the debt is cancelled too. That takes `LOOK_S`, and longer for a large
-      debt. So a caller that sends a request now and then costs the busy one little. Disks are shared in this way
+    - Each second of work adds `_DEBT_FACTOR` seconds of debt, which drains in real time (a leaky bucket). A caller that
+      steadily uses less than a quarter of the time never waits.
+    - Once its debt exceeds `BURST_S`, a caller waits until the debt has drained. The debt is forgiven instead if no
+      caller with less than half as much was recently active, so a caller is not slowed when alone or among equally busy
+      ones.
+    - The debt is also forgiven if the others go idle during the wait, so occasional requests cost a busy caller little.
+      Detecting this takes `THROTTLE_CHECK_S`, or longer for a large debt. Disk schedulers use the same idea
       ("anticipatory scheduling", Iyer and Druschel, 2001).
 
-    Each access key is a caller of its own here, also an admin key. `ADMINS` is never charged, and never waits.
+    Every access key, even an admin key, is a separate caller here. `ADMINS` is never charged or throttled.
     """
 
     def __init__(self, now: Callable[[], float], call_later: Callable[..., object]) -> None:
-        """`now` is a monotonic clock, and `call_later` is that of the loop."""
+        """Use `now` as the monotonic clock, and `call_later` to schedule checks on the event loop."""
         self.now = now
         self._call_later = call_later
         self._entries_s = 0.0
         self.accounts: dict[Caller, Account] = {}
         self.waiting: dict[Caller, Account] = {}
-        """The callers that wait now."""
+        """The callers that are currently throttled."""
         self.under_way: Counter[Caller] = Counter()
-        """The callers whose requests wait for a disk or for other nodes. They count as active. No count is 0."""
+        """Callers with requests awaiting the disk or other nodes, which count as active. Contains no zero counts."""
 
     def charge_step(self, caller: Caller, began: float) -> float:
-        """Charge the time since `began`, in which the loop did nothing else. Returns the time now."""
+        """Charge the time since `started_at`, during which the loop ran nothing else. Returns the current time."""
         now = self.now()
         self.charge(caller, now - began if now - began < STEP_S_MAX else STEP_S_MAX, now)
         return now
 
     def charge(self, caller: Caller, seconds: float, now: float) -> None:
-        """Charge work that has just ended. The caller may begin to wait by this. Calls nothing back."""
+        """Charge completed work, which may throttle the caller. Never invokes callbacks."""
         if caller == ADMINS:
             return
         account = self.accounts.get(caller) or self._open(caller)
@@ -215,61 +215,68 @@ class TimeShares:
             account.paid_at = now
 
     def charge_entry(self, caller: Caller, seconds: float, now: float) -> None:
-        """Do the same as `charge` for the caller's part of a log entry."""
+        """Charge the caller for its part of a log entry."""
         self.charge(caller, seconds, now)
         self._entries_s += seconds
         if (account := self.accounts.get(caller)) is not None:
             account.settled_s += seconds
 
     def refund_changes(self, caller: Caller) -> None:
-        """Cancel as much debt as it takes to read what the others have written since the last call. A follower of
-        backups has to keep up with all writers together."""
+        """Forgive the cost of reading what others have written since the last call.
+
+        This lets a continuous backup keep up with all writers combined.
+        """
         if (account := self.accounts.get(caller)) is not None:
             account.paid_at -= (self._entries_s - account.settled_s) * _READING_FACTOR * _TIME_PARTS
             account.settled_s = self._entries_s
 
     def waits(self, caller: Caller, go_on: Callable[[], object]) -> bool:
-        """Return True if the caller must begin no work now. Then `go_on` is called later, and has to ask again."""
+        """Return whether the caller is throttled. If so, `resume` is called later and must check again."""
         account = self.waiting.get(caller)
         if account is not None:
             account.waiters[go_on] = None
         return account is not None
 
     def may_receive(self, caller: Caller) -> bool:
-        """Return whether frames of the caller may be read now. A caller that waits may still send a few, so that its
-        keep-alives arrive. Charge this work with `charge_receiving`."""
+        """Return whether the caller's frames may be read now. Charge the reading with `charge_receiving`.
+
+        A throttled caller keeps a small budget, so that its keep-alives still arrive.
+        """
         account = self.waiting.get(caller)
         return account is None or account.receive_s > 0
 
     def waits_to_receive(self, caller: Caller, go_on: Callable[[], object]) -> bool:
-        """Do the same as `waits`, by the rule of `may_receive`."""
+        """Return whether `may_receive` is false. If so, `resume` is called later and must check again."""
         if self.may_receive(caller):
             return False
         self.waiting[caller].receivers[go_on] = None
         return True
 
     def charge_receiving(self, caller: Caller, began: float) -> None:
-        """Do the same as `charge_step` for the reading of sockets."""
+        """Charge a socket read like `charge_step`, and deduct it from the receive budget."""
         account = self.waiting.get(caller)
         now = self.charge_step(caller, began)
         if account is not None:
             account.receive_s -= now - began
 
     def is_at_limit(self, caller: Caller) -> bool:
-        """Return whether the caller's debt can grow no further. Even work that has begun should pause then, because it
-        would be free."""
+        """Return whether the debt is near its cap. Work in progress should then pause too, or it would go uncharged."""
         account = self.waiting.get(caller)
         return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_S
 
     def is_costly(self, caller: Caller) -> bool:
-        """Return whether a single step of the caller's work was more than a burst lately. Begin only one at a time
-        then: work is charged when it has ended."""
+        """Return whether one of the caller's recent steps exceeded the burst allowance on its own.
+
+        Run such a caller's steps one at a time, because work is charged only on completion.
+        """
         account = self.accounts.get(caller)
         return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
 
     def _is_needed(self, account: Account, since: float, now: float) -> bool:
-        """Return whether a caller with less than half of this debt was active after `since`. The accounts of
-        keep-alives do not count: a key would wait for its own, and to receive those of others is charged to their keys.
+        """Return whether a caller with less than half of this account's debt was active after `since`.
+
+        Keep-alive accounts are ignored, because a key would otherwise wait for its own keep-alives. Those of other keys
+        still count as activity, since receiving them is charged to the key itself.
         """
         paid_at_most = (now + account.paid_at) / 2
         return any(
@@ -279,11 +286,14 @@ class TimeShares:
         )
 
     def _look(self, caller: Caller, since: float, used_s: float, silent_s: float, debt_s: float) -> None:
-        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last check. `silent_s` is how long
-        the others had been silent by then, and `debt_s` is the largest debt of this wait."""
+        """Release a throttled caller, or schedule another check.
+
+        `since`, `used_s` and `idle_s` (how long the others had been idle) are from the previous check. `debt_s` is the
+        peak debt during this wait.
+        """
         account, now = self.waiting[caller], self.now()
         account.waited_s += now - since
-        # While its earlier work still runs, the others may be silent because they are stuck behind it.
+        # While the caller's earlier work is still running, the others may be blocked by it rather than idle.
         is_silent = (account.used_s - used_s) * _TIME_PARTS < LOOK_S and not self._is_needed(account, since, now)
         silent_s, debt_s = silent_s + LOOK_S if is_silent else 0.0, max(debt_s, account.paid_at - now)
         if is_silent and silent_s > (debt_s - BURST_S) * _SILENCE_PART:

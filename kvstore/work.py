@@ -1,4 +1,4 @@
-"""Counts the work of requests, and cuts long work into slices.
+"""Deterministic work accounting, and time slicing for long jobs.
 
     slices = Slices()
     result = slices.start(lambda: machine.apply(index, term, kind, payload))
@@ -6,17 +6,17 @@
         ...  # the loop serves heartbeats and other requests
         result = slices.resume()
 
-Work is counted in microseconds of a usual machine. The code names these numbers, and no clock is asked. So all replicas
-count the same, and refuse the same requests. `make verify NAME=costs` compares the numbers with the CPU time.
+Work is counted in estimated microseconds on a typical machine. The estimates are constants rather than measurements, so
+all replicas count alike and reject the same requests. `make verify NAME=costs` compares them with actual CPU time.
 
-There are two ways to count:
+There are two ways to count work:
 
-- `Work.spend` counts for a request, and raises `TooMuchWork` at its limit. The numbers must be the same on all
-  replicas. They are rules of the cluster's version (`versions.py`).
-- `pace` never raises. It is for work that cannot be refused any more, and for work that differs between replicas.
+- `Work.spend` charges a request, and raises `TooMuchWork` at its limit. These costs must be identical on all replicas,
+  so they are fixed by the cluster version (`versions.py`).
+- `pace` never raises. Use it for work that can no longer be rejected, or that differs between replicas.
 
-Both pause a job of `Slices` when its slice is used up. The job has a stack of its own (a greenlet). So it can pause at
-any depth, and the code in between need not know. There is no other thread: a job pauses only where it counts.
+Both pause the current `Slices` job when its slice is exhausted. Jobs run in a greenlet, so they can pause at any call
+depth. No threads are involved, and a job pauses only where it counts work.
 """
 
 from __future__ import annotations
@@ -30,41 +30,41 @@ from greenlet import getcurrent, greenlet
 
 T = TypeVar("T")
 
-# The work of one request. Other writes wait for it, and many clients give up after 5 s.
+# The limit per request. Other writes queue behind it, and many clients time out after 5 s.
 WORK_US_MAX = 1_500_000
-# A job pauses after this much work. Even if it takes ten times as long as counted, the loop is held for only 50 ms.
+# A job pauses after this much work. Even if the estimate is ten times too low, the loop is blocked for only 50 ms.
 SLICE_US = 5_000
-# The longest step that cannot pause, such as one call of a library.
+# The limit for a step that cannot pause, such as a single library call.
 AT_ONCE_US_MAX = 50_000
-# `Work` looks at its limit and at the slice once in this time. So `spend` is mostly one addition and one comparison.
+# `Work` checks the limit and the slice only this often, so `spend` is usually one addition and one comparison.
 _LOOK_US = 500
-# `paced` and `Work.each` count for this many items at once.
+# `paced` and `Work.each` charge for long collections in batches of at most this size.
 _ITEMS_AT_ONCE = 256
 # Sorting this many items takes about 5 ms.
 _SORTED_AT_ONCE = 8192
 _NO_LIMIT = 1 << 62
 
 
-class TooMuchWork(Exception):  # it says what has happened
-    """A request has reached its limit. None of its changes may stay."""
+class TooMuchWork(Exception):
+    """A request exceeded its work limit. All of its changes must be discarded."""
 
     message = "this needs too much time or memory for one request, and nothing was changed; ask for less at a time"
 
 
 class Work:
-    """Counts the work of requests that run one after the other. `done_us` is the sum. At first there is no limit.
+    """Counts the work of consecutive requests. `done_us` is the total, and there is no limit until `allow` is called.
 
-    These requests share one moment. `times_told` is how often they have asked for the time.
+    The requests share one timestamp, and `clock_reads` counts how often they have read it.
     """
 
-    __slots__ = ("_end_us", "_look_at_us", "_paced_us", "done_us", "times_told")
+    __slots__ = ("_end_us", "_next_check_us", "_paced_us", "done_us", "clock_reads")
 
     def __init__(self) -> None:
         self.done_us = self._paced_us = self._look_at_us = self.times_told = 0
         self._end_us = _NO_LIMIT
 
     def allow(self, limit_us: int) -> None:
-        """Let the next request do this much work."""
+        """Set the work limit for the next request."""
         end_us = self._end_us = self.done_us + limit_us
         if end_us < self._look_at_us:
             self._look_at_us = end_us
@@ -78,7 +78,7 @@ class Work:
         done_us = self.done_us = self.done_us + cost_us
         if done_us > self._look_at_us:
             if done_us > self._end_us:
-                self.done_us = self._end_us  # work is often counted before it is done, and this will not be done
+                self.done_us = self._end_us  # costs are often charged in advance, and this work will not run
                 pace(self.done_us - self._paced_us)
                 self._paced_us = self.done_us
                 raise TooMuchWork
@@ -87,23 +87,22 @@ class Work:
             self._paced_us = done_us
 
     def spend_at_once(self, cost_us: int) -> None:
-        """Count a step that cannot pause. Raises `TooMuchWork`, also if the step alone is too long."""
+        """Count a step that cannot pause. Raises `TooMuchWork` if the total or the step alone exceeds its limit."""
         if cost_us > AT_ONCE_US_MAX and self.has_limit:
             raise TooMuchWork
         self.spend(cost_us)
 
     def each(self, items: Collection[T], cost_us: int) -> Iterable[T]:
-        """Return the items for a loop that takes `cost_us` for each of them. The loop may pause, and raise
-        `TooMuchWork`."""
+        """Iterate over `items`, charging `cost_us` for each. May pause or raise `TooMuchWork`."""
         return _counted(items, cost_us, self.spend)
 
     def sorted(self, items: Iterable[T], key: Callable[[T], Any] | None = None, reverse: bool = False) -> list[T]:
-        """Return what the built-in `sorted` returns. May pause. Raises `TooMuchWork`."""
+        """Sort like the built-in `sorted`. May pause or raise `TooMuchWork`."""
         return _sorted(list(items), key, reverse, self.spend)
 
 
 def pace(cost_us: int) -> None:
-    """Count work for the slice of the current job, and pause if the slice is used up. Outside of a job, do nothing."""
+    """Count work towards the current slice, and pause if it is exhausted. Does nothing outside a job."""
     current = getcurrent()
     if type(current) is _Stack:
         current.used_us += cost_us
@@ -112,18 +111,18 @@ def pace(cost_us: int) -> None:
 
 
 def pause() -> bool:
-    """End the slice of the current job. Returns False, at once, if this is not a job."""
+    """End the current job's slice. Returns False immediately if called outside a job."""
     pace(SLICE_US)
     return type(getcurrent()) is _Stack
 
 
 def paced(items: Collection[T], cost_us: int) -> Iterable[T]:
-    """Return the items for a loop that takes `cost_us` for each of them. The loop may pause."""
+    """Iterate over `items`, counting `cost_us` for each. May pause."""
     return _counted(items, cost_us, pace)
 
 
 def paced_sorted(items: Iterable[T], key: Callable[[T], Any] | None = None, reverse: bool = False) -> list[T]:
-    """Return what the built-in `sorted` returns. May pause."""
+    """Sort like the built-in `sorted`. May pause."""
     return _sorted(list(items), key, reverse, pace)
 
 
@@ -158,8 +157,8 @@ def _sorted(items: list[Any], key: Callable[[Any], Any] | None, reverse: bool, c
 _PAUSED = object()
 
 
-class _Stack(greenlet):  # type: ignore[misc]  # it has no stubs
-    """Runs one job after the other. A new stack for each job would cost more than a short job does."""
+class _Stack(greenlet):  # type: ignore[misc]  # greenlet has no type stubs
+    """A greenlet that is reused across jobs, because creating one costs more than a short job."""
 
     used_us = 0
     result: Any = None
@@ -170,7 +169,7 @@ class _Stack(greenlet):  # type: ignore[misc]  # it has no stubs
 
 
 def _run_jobs() -> None:
-    # Between two jobs, this keeps nothing alive: the garbage collector cannot look into a stack that waits.
+    # Hold no references between jobs, because the garbage collector cannot traverse a suspended greenlet.
     while True:
         getcurrent().result = getcurrent().parent.switch()()
 
@@ -178,16 +177,16 @@ def _run_jobs() -> None:
 class Slices:
     """Runs one job at a time, in slices. All calls must come from the same thread."""
 
-    __slots__ = ("_stack", "is_paused")
+    __slots__ = ("_greenlet", "is_paused")
 
     def __init__(self) -> None:
         self._stack: _Stack | None = None
         self.is_paused = False
 
     def start(self, job: Callable[[], Any]) -> Any:
-        """Run the first slice of a job. Returns its result, unless `is_paused` is true then. Raises what it raises."""
-        assert not self.is_paused, "the job before has not ended"
-        if self._stack is None or self._stack.dead:  # an exception ends the stack
+        """Run a job's first slice, propagating any exception. Returns its result, unless `is_paused` is now true."""
+        assert not self.is_paused, "the previous job has not finished"
+        if self._stack is None or self._stack.dead:  # an exception kills the greenlet
             self._stack = _Stack(_run_jobs)
             self._stack.switch()
         return self._run(job)

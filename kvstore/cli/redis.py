@@ -1,4 +1,4 @@
-"""`kvstore redis`: a gateway for programs that speak Redis's protocol."""
+"""The `kvstore redis` command, which runs the Redis gateway."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def redis(
     """
     if context.invoked_subcommand is not None:
         if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):
-            raise click.UsageError(f"write the options after {context.invoked_subcommand}, which has its own")
+            raise click.UsageError(f"options must come after the {context.invoked_subcommand} subcommand")
         return
     try:
         cluster = parse_cluster(endpoints)
@@ -73,17 +73,17 @@ def redis(
         raise click.UsageError(str(error)) from None
     if certificate is None and not is_loopback(host):
         raise StartupError(
-            f"{listen} can be reached from other machines: pass --certificate, so that nobody can read along",
+            f"{listen} can be reached from other machines: pass --certificate to encrypt the traffic",
             code="address_not_loopback",
         )
     raise_limit()
     encrypt = None
     if certificate is not None:
-        # A gateway has no state. So handshakes get the descriptors that a node keeps for its files.
+        # A gateway is stateless, so TLS handshakes can use the descriptors that a node reserves for state files.
         handshakes_max = shares_of(current_limit()).state_files
         encrypt = partial(accept_tls, certificate=certificate, key=key or "", handshakes_max=handshakes_max)
     make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
-    with suppress(ModuleNotFoundError):  # uvloop does not exist for every system
+    with suppress(ModuleNotFoundError):  # uvloop is not available on every platform
         make_loop = import_module("uvloop").new_event_loop
     with asyncio.Runner(loop_factory=make_loop) as runner:
         runner.run(_serve(gateway, listen, http_listen, encrypt))

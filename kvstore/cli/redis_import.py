@@ -1,4 +1,4 @@
-"""`kvstore redis import`: copies the keys of a Redis server into the store."""
+"""The `kvstore redis import` command, which copies keys from a Redis server into the store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.protocol.model import DATABASES
 if TYPE_CHECKING:
     from kvstore.redis.importer.transfer import Server, Transfer
 
-# Variables for URLs with a password.
+# URLs that contain a password must be passed in these environment variables.
 _SOURCE, _TARGET = "REDIS_URL", "KVSTORE_REDIS_URL"
 _INCOMPLETE = 1
 
@@ -47,7 +47,7 @@ class Failure(Struct, frozen=True):
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT",
-    help="The gateway of the store, which `kvstore redis` starts. It may also be a URL.",
+    help="The address or URL of the gateway started by `kvstore redis`.",
 )
 @click.option(
     "--match", type=BYTES, default="*", metavar="PATTERN", help="Copy only keys that match a pattern, such as 'user:*'."
@@ -89,23 +89,25 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
 
 
 class _Address:
-    """The URL of a server. `database` is None if it only says where the server is."""
+    """A Redis URL. `database` is None if the URL does not select one."""
 
     def __init__(self, text: str) -> None:
-        """Raises `click.UsageError` if the URL is malformed, or if others can read the password."""
+        """Parse a URL. Raises `click.UsageError` if it is malformed or its password is on the command line."""
         self.url = text if "://" in text else f"redis://{text}"
         try:
             parts = urlsplit(self.url)
             path = "" if parts.scheme == "unix" else parts.path.strip("/")
-            number = parse_qs(parts.query).get("db", [path])[0]  # redis-py also prefers the parameter
+            number = parse_qs(parts.query).get("db", [path])[0]  # the query parameter takes precedence, as in redis-py
             self.database = int(number) if number else None
-            (parts.hostname or "").encode("idna")  # as the look-up of the name will do
-        except ValueError:  # its text may repeat a part of the password
-            raise click.UsageError("write the address as redis://HOST:PORT/DATABASE; a database is a number") from None
+            (parts.hostname or "").encode("idna")  # fail now rather than during the DNS lookup
+        except ValueError:  # its message may contain part of the password
+            raise click.UsageError(
+                "invalid address: expected redis://HOST:PORT/DATABASE, where DATABASE is a number"
+            ) from None
         if parts.password and any(parts.password in argument for argument in sys.argv):
             raise click.UsageError(
-                "the password is on the command line, where every user of this machine can read it: put the URL into "
-                f"the environment variable {_SOURCE}, or {_TARGET} for the URL of the gateway"
+                "the password is on the command line, where every user of this machine can read it: set the "
+                f"environment variable {_SOURCE} instead, or {_TARGET} for the gateway"
             )
 
     def open(self, database: int) -> Server:
@@ -114,19 +116,19 @@ class _Address:
         try:
             return Server(self.url, database)
         except ValueError as error:
-            raise click.UsageError(f"write the address as redis://HOST:PORT/DATABASE: {error}") from None
+            raise click.UsageError(f"invalid address: expected redis://HOST:PORT/DATABASE: {error}") from None
 
 
 def _databases(source: _Address, target: _Address, *, replaces: bool) -> list[tuple[Transfer, int]]:
-    """Return what copies each database, and how many keys that has. Raises `redis.RedisError`."""
+    """Return `(transfer, key_count)` for each database. Raises `redis.RedisError`."""
     import redis
 
     from kvstore.redis.importer.transfer import Transfer
 
     if source.database is None and target.database is not None:
-        raise click.UsageError("--to names a database, so the other URL has to name one as well")
+        raise click.UsageError("--to specifies a database, so the source URL must specify one too")
     if source.open(0).run_id() == target.open(0).run_id():
-        raise click.UsageError("both addresses lead to the same server; name the gateway with --to")
+        raise click.UsageError("the source and the target are the same server; specify the gateway with --to")
     found: list[tuple[Transfer, int]] = []
     for number in range(DATABASES) if source.database is None else (source.database,):
         opened = source.open(number)
@@ -142,7 +144,7 @@ def _databases(source: _Address, target: _Address, *, replaces: bool) -> list[tu
 
 @contextmanager
 def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
-    """Report an error of a server as such, and not as a bug."""
+    """Convert Redis errors to user-facing errors."""
     import redis
 
     try:
@@ -151,8 +153,8 @@ def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
         text = ": ".join([*getattr(error, "__notes__", ()), str(error)])
         if isinstance(error, redis.AuthenticationError):
             text += (
-                f" Put redis://:PASSWORD@HOST:PORT into {_SOURCE} for the source, or into {_TARGET} for --to. "
-                "Leave that address out of the command line."
+                f" Set {_SOURCE} (for the source) or {_TARGET} (for --to) to redis://:PASSWORD@HOST:PORT, and omit "
+                "that address from the command line."
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" Before that, {copied:,} keys were copied"
@@ -166,7 +168,7 @@ def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
 
 
 def _show(transfers: list[Transfer], output: str) -> int:
-    """Print what was done, and return the exit code."""
+    """Print the results, and return the exit code."""
     copied: Counter[str] = Counter()
     kept: Counter[str] = Counter()
     failures = []
@@ -180,7 +182,7 @@ def _show(transfers: list[Transfer], output: str) -> int:
         return _INCOMPLETE if failures else 0
     if failures:
         print_table(
-            ("database", "key", "type", "why it was not copied"),
+            ("database", "key", "type", "error"),
             [(str(one.database), for_people(one.key, "utf8"), one.type, one.reason) for one in failures],
         )
         say("")
@@ -188,9 +190,9 @@ def _show(transfers: list[Transfer], output: str) -> int:
     rows = [(kind, copied[kind], kept[kind], failed[kind]) for kind in sorted(copied | kept | failed)]
     rows.append(("all", copied.total(), kept.total(), failed.total()))
     print_table(
-        ("type", "copied", "was there", "not copied"),
+        ("type", "copied", "skipped", "failed"),
         [(kind, *[f"{number:,}" for number in numbers]) for kind, *numbers in rows],
     )
     if kept:
-        say("Keys that were there have not changed. With --replace, they are copied again", err=True)
+        say("Existing keys were skipped. Use --replace to overwrite them", err=True)
     return _INCOMPLETE if failures else 0

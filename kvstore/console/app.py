@@ -1,14 +1,13 @@
-"""The console as a web application: its listener, the checks of each request, and signing in and out.
+"""The console's web application: listener, request validation and authentication.
 
 Rules
 
-- A request must name this console in `Host`. Otherwise a stranger's site could give its own name our address (DNS
-  rebinding), and its scripts could read the pages.
-- A form must come from this console, by its `Origin`. Only signing in and out are forms: no page changes a record.
-- A browser sends a cookie to every port of its host. So the token of a session has two parts: one is the folder in the
-  addresses of its pages, and the other is a cookie for only this folder. A server on another port gets neither.
+- The `Host` header must name this console, to prevent DNS rebinding.
+- A POST must come from the console's own `Origin`. The only POSTs are sign-in and sign-out; no page changes a record.
+- Browsers send cookies to every port of a host. The session token is therefore split between a URL path prefix and a
+  cookie scoped to that prefix, so that a server on another port receives neither part.
 - Pages load only the files in `static/`, cannot be framed, and are never cached.
-- As soon as a node refuses the access key of a session, the session ends.
+- A session ends as soon as a node rejects its access key.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ from kvstore.protocol.alarms import ADVICE
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.system.tls.https import accept_tls
 
-CONNECTIONS_MAX: Final = 384  # a browser opens up to six, and there are up to 64 sessions
-REQUESTS_OF_SESSION_MAX: Final = 8  # that run at once. So one visitor cannot fill the memory with pages of records
-_FORM_BYTES_MAX: Final = 4096  # a name and a secret have at most 320 characters
-_LINE_BYTES_MAX: Final = 64 * 1024  # an address may have two keys of 4 KiB, with up to 8 characters for a byte
-_SWEEP_S: Final = 60.0  # after this time at the latest, the secret of an expired session is dropped
-_SHUTDOWN_S: Final = 1.0  # no request changes anything, so none is worth a longer wait
+CONNECTIONS_MAX: Final = 384  # six per browser, for up to 64 sessions
+REQUESTS_OF_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory that one visitor can use
+_FORM_BYTES_MAX: Final = 4096  # a name and a secret total at most 320 characters
+_LINE_BYTES_MAX: Final = 64 * 1024  # a URL may contain two 4 KiB keys, at up to 8 characters per byte
+_SWEEP_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
+_SHUTDOWN_S: Final = 1.0  # requests are read-only, so they are safe to abort
 _COOKIE: Final = "kvstore-console"
-_FOLDER_CHARACTERS: Final = 16  # 96 bits of the token. The cookie has the other 160
+_FOLDER_CHARACTERS: Final = 16  # 96 bits of the token; the cookie holds the other 160
 _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
@@ -53,21 +52,21 @@ _HEADERS: Final = {
     "Cache-Control": "no-store",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
-    "Referrer-Policy": "same-origin",  # with no-referrer, a browser would not tell the origin of our own forms
+    "Referrer-Policy": "same-origin",  # with no-referrer, browsers would hide the origin of our own forms
     "Server": "kvstore",
     "X-Content-Type-Options": "nosniff",
 }
-_NEEDS_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nWrite https:// before this address.\n"
+_NEEDS_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nUse https:// to open this address.\n"
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _log = logging.getLogger("kvstore.console")
-# A malformed request gets its response. In the log, it would repeat what was sent, which may have a token.
+# Do not log malformed requests, because they may contain a token.
 _log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 
 class _Console:
-    """`hosts` are further names of the console. With `has_guests`, a visitor may come without an access key."""
+    """The request handlers. `hosts` lists extra host names, and guests are visitors without an access key."""
 
     def __init__(self, sessions: Sessions, hosts: Collection[str], *, has_guests: bool, has_tls: bool) -> None:
         self._sessions = sessions
@@ -90,7 +89,7 @@ class _Console:
         app.on_response_prepare.append(_add_headers)
         app.router.add_get("/sign-in", self._show_sign_in)
         app.router.add_post("/sign-in", self._sign_in)
-        folder = f"/{{folder:[A-Za-z0-9_-]{{{_FOLDER_CHARACTERS}}}}}"
+        folder = f"/{{token:[A-Za-z0-9_-]{{{_FOLDER_CHARACTERS}}}}}"
         app.router.add_post(f"{folder}/sign-out", self._sign_out)
         for path, page in PAGES.items():
             app.router.add_get(path, _to_sign_in)
@@ -104,19 +103,21 @@ class _Console:
         host = request.headers.get("Host", "").lower()
         named = _HOST.fullmatch(host)
         if named is None or not self._is_own(named[1] or named[2]):
-            return web.Response(status=421, text="This is not a name of the console. If it is, pass --allow-host.\n")
+            return web.Response(
+                status=421, text="Unknown host name. To allow it, start the console with --allow-host.\n"
+            )
         if request.headers.get("Origin") == f"http://{host}" and not is_loopback(named[1] or named[2]):
-            return web.Response(status=403, text="Plain http is not safe. Open this with https, or at 127.0.0.1.\n")
+            return web.Response(status=403, text="Plain HTTP is not secure. Use HTTPS, or connect to 127.0.0.1.\n")
         origins = (f"https://{host}",) if self._has_tls else (f"https://{host}", f"http://{host}")
         is_foreign = request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
         is_link = request.headers.get("Sec-Fetch-Dest") == "document"
         if (request.method == "POST" and request.headers.get("Origin") not in origins) or (is_foreign and not is_link):
-            return web.Response(status=403, text="This request does not come from a page of the console.\n")
+            return web.Response(status=403, text="Cross-origin requests are not allowed.\n")
         return await handler(request)
 
     def _is_own(self, host: str) -> bool:
         try:
-            ipaddress.ip_address(host)  # rebinding needs a name
+            ipaddress.ip_address(host)  # IP addresses are immune to DNS rebinding
         except ValueError:
             return host in self._hosts
         return True
@@ -126,7 +127,7 @@ class _Console:
         if session is None:
             return _redirect("/sign-in?ended" if _COOKIE in request.cookies else "/sign-in")
         if session.requests >= REQUESTS_OF_SESSION_MAX:
-            return web.Response(status=429, text="Too many of your pages are loading. Try again in a moment.\n")
+            return web.Response(status=429, text="Too many concurrent requests. Try again in a moment.\n")
         session.requests += 1
         try:
             visit = Visit(session.client, await session.monitor.view(), request.query)
@@ -160,7 +161,7 @@ class _Console:
             return await self._show_sign_in(request, error)
         folder, cookie = f"/{token[:_FOLDER_CHARACTERS]}/", token[_FOLDER_CHARACTERS:]
         response = _redirect(folder)
-        is_secure = request.headers["Origin"].startswith("https:")  # also behind a proxy that does the TLS
+        is_secure = request.headers["Origin"].startswith("https:")  # true behind a TLS-terminating proxy too
         response.set_cookie(_COOKIE, cookie, path=folder, httponly=True, samesite="Strict", secure=is_secure)
         return response
 
@@ -172,7 +173,7 @@ class _Console:
 
     def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:
         page = self._templates.get_template(template).render(values, error=error)
-        body = page.encode(errors="replace")  # an address may have bytes that are not UTF-8
+        body = page.encode(errors="replace")  # the URL may contain invalid UTF-8
         return web.Response(body=body, status=_status_of(error), content_type="text/html", charset="utf-8")
 
 
@@ -184,7 +185,7 @@ def _status_of(error: KvError | None) -> int:
 
 
 def _token(request: web.Request) -> str:
-    return request.match_info["folder"] + request.cookies.get(_COOKIE, "")
+    return request.match_info["token"] + request.cookies.get(_COOKIE, "")
 
 
 async def _to_sign_in(request: web.Request) -> web.Response:
@@ -207,17 +208,17 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 async def serving(
     sessions: Sessions, listen: str, *, hosts: Collection[str] = (), certificate: str = "", key: str = ""
 ) -> AsyncIterator[str]:
-    """Run the console within the `async with` block, which gets its URL. At the end, all sessions are closed.
+    """Serve the console and yield its URL, closing all sessions on exit.
 
-    `hosts` are names of the console, besides `localhost` and that in `listen`. Visitors without an access key are
-    admitted only if `listen` is a loopback address and there are no `hosts`: otherwise they may come from anywhere.
+    `hosts` are allowed in addition to `localhost` and the host in `listen`. Visitors without an access key are admitted
+    only if the console is local, meaning that `listen` is a loopback address and `hosts` is empty.
 
     Raises `ValueError` if `listen` is not `host:port`, and `StartupError` if it or the certificate cannot be used.
     """
     host, port = split_address(listen, port_min=0)
     if not certificate and not is_loopback(host):
         raise StartupError(
-            f"{listen} can be reached from other machines: pass --certificate, so that nobody can read the secrets",
+            f"{listen} can be reached from other machines: pass --certificate to protect visitors' access keys",
             code="address_not_loopback",
         )
     console = _Console(sessions, (host, *hosts), has_guests=is_loopback(host) and not hosts, has_tls=bool(certificate))
@@ -228,14 +229,14 @@ async def serving(
         handler_cancellation=True,
         auto_decompress=False,
         max_line_size=_LINE_BYTES_MAX,
-        max_field_size=_LINE_BYTES_MAX,  # `Referer` repeats an address, and `Cookie` has those of other ports
+        max_field_size=_LINE_BYTES_MAX,  # `Referer` holds a URL, and `Cookie` includes other ports' cookies
         max_headers=32,  # a browser behind a proxy sends about 25
         shutdown_timeout=_SHUTDOWN_S,
     )
     await runner.setup()
     sweeping = asyncio.create_task(_sweep(sessions))
     try:
-        assert runner.server is not None, "it is set up"
+        assert runner.server is not None, "the runner must be set up"
         accept: Callable[[], asyncio.Protocol] = partial(_accept, runner.server)
         if certificate:
             accept = accept_tls(
@@ -256,8 +257,10 @@ async def serving(
 
 
 def _accept(server: web.Server) -> asyncio.Protocol:
-    """Return the protocol for a new connection. At the limit, the oldest one makes room. So connections that stay
-    silent keep nobody out, and a browser simply connects again."""
+    """Return the protocol for a new connection, evicting the oldest one at the limit.
+
+    This stops idle connections from locking anyone out. An evicted browser simply reconnects.
+    """
     for oldest in server.connections[: 1 - CONNECTIONS_MAX]:
         if oldest.transport is not None:
             oldest.transport.abort()

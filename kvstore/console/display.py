@@ -1,4 +1,4 @@
-"""Numbers, values and plots as people read them. All functions return plain text, which the templates escape."""
+"""Formatting of numbers, values and plots. The results are unescaped, so templates must escape them."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ import msgspec
 from kvstore.console.monitor import SAMPLES_FOR_S, ClusterView
 from kvstore.protocol.keys import show_key
 
-PREVIEW_BYTES: Final = 160  # about a line of a table
-SHOWN_BYTES_MAX: Final = 64 * 1024  # of one value. Nobody reads more in a page, and the whole value can be downloaded
+PREVIEW_BYTES: Final = 160  # about one table row
+SHOWN_BYTES_MAX: Final = 64 * 1024  # per value; larger ones can be downloaded
 _HEX_BYTES_MAX: Final = 4 * 1024  # 256 lines
-_JSON_GROWTH_MAX: Final = 4 * 1024 * 1024  # bytes of indentation, at the worst. Deep nesting needs a lot of it
+_JSON_GROWTH_MAX: Final = 4 * 1024 * 1024  # limits the worst-case indentation of deeply nested JSON
 _NOTHING: Final = "–"
 
 
 class Shown(NamedTuple):
-    """A value for a page. `kind` is `JSON`, `Text` or `Bytes`. `size_bytes` of the value are in `text`."""
+    """The first `size_bytes` of a value, formatted for display. `kind` is `JSON`, `Text` or `Bytes`."""
 
     kind: str
     text: str
@@ -32,7 +32,7 @@ class Shown(NamedTuple):
 
 
 def shown(value: bytes) -> Shown:
-    """Return the beginning of a value: as indented JSON, as text, or in hex."""
+    """Format the start of a value as indented JSON, text or a hex dump."""
     text = _text(value, SHOWN_BYTES_MAX)
     if text is None:
         rows = ((at, value[at : at + 16]) for at in range(0, min(len(value), _HEX_BYTES_MAX), 16))
@@ -43,20 +43,20 @@ def shown(value: bytes) -> Shown:
         return Shown("Bytes", "\n".join(lines), min(len(value), _HEX_BYTES_MAX))
     depth_max = text.count("[") + text.count("{")
     if len(value) <= SHOWN_BYTES_MAX and text.startswith(("[", "{")) and depth_max * len(text) < _JSON_GROWTH_MAX:
-        with suppress(msgspec.DecodeError, RecursionError):  # then it is only text
+        with suppress(msgspec.DecodeError, RecursionError):  # fall back to plain text
             return Shown("JSON", printable(msgspec.json.format(text), keep="\n"), len(value))
     return Shown("Text", printable(text, keep="\n\t"), min(len(value), SHOWN_BYTES_MAX))
 
 
 def preview(value: bytes) -> str:
-    """Return the beginning of a value, as one line."""
+    """Format the start of a value as a single line."""
     text = _text(value, PREVIEW_BYTES)
     line = repr(value[:PREVIEW_BYTES]) if text is None else printable(text)
     return line + "…" if len(value) > PREVIEW_BYTES else line
 
 
 def _text(value: bytes, bytes_max: int) -> str | None:
-    """Return the beginning of a value if that is text, otherwise None."""
+    """Decode the start of a value as UTF-8, or return None if it is binary."""
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(value[:bytes_max], final=len(value) <= bytes_max)
     except UnicodeDecodeError:
@@ -65,7 +65,7 @@ def _text(value: bytes, bytes_max: int) -> str | None:
 
 
 def printable(text: str, keep: str = "") -> str:
-    """Return the text with escapes for all characters that cannot be seen, such as those that turn its direction."""
+    """Escape non-printable characters, such as bidirectional overrides, except for those in `keep`."""
     return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
 
 
@@ -90,18 +90,18 @@ def duration(seconds: float | None) -> str:
 
 
 def moment(at_s: float) -> str:
-    """Return a time in UTC, as the logs of the nodes have it."""
+    """Format a Unix time in UTC, to match the node logs."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_s))
 
 
 def link(path: str, **parameters: bytes | int | None) -> str:
-    """Return the address of a page. Parameters that are empty are left out. Bytes are keys."""
+    """Build a page URL, omitting empty parameters and formatting bytes as keys."""
     given = {name: show_key(one) if isinstance(one, bytes) else int(one) for name, one in parameters.items() if one}
     return f"{path}?{urlencode(given)}" if given else path
 
 
 class Plot(NamedTuple):
-    """Paths of SVG, 1000 wide and 100 high. `top` is the value at the upper edge."""
+    """SVG paths for a 1000 by 100 view box. `top` is the maximum of the y axis."""
 
     top: float
     line: str
@@ -110,7 +110,7 @@ class Plot(NamedTuple):
 
 
 def plot_of(cluster: ClusterView, statistic: str) -> Plot:
-    """Return the plot of a field of the samples. A missing value leaves a gap, and a lost leader a mark."""
+    """Plot one field of the samples, leaving gaps for missing values and marking each loss of a leader."""
 
     def x_of(at_s: float) -> int:
         return round(1000 - (cluster.samples[-1].at_s - at_s) / SAMPLES_FOR_S * 1000)
@@ -128,7 +128,7 @@ def plot_of(cluster: ClusterView, statistic: str) -> Plot:
 
 
 def _round_up(values: Sequence[float]) -> float:
-    """Return a round number above the values, whose half is a whole number: 2, 4, 6, 10, 20, 40."""
+    """Round the largest value up to 2, 4, 6, 10, 20, 40, …, so that the axis midpoint is an integer."""
     most = max([2, *values])
     power = 10 ** math.floor(math.log10(most))
     return float(next(step * power for step in (1, 2, 4, 6, 10) if step * power >= most))

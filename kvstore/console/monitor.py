@@ -1,15 +1,15 @@
-"""The nodes of the store, and its statistics of the last minute.
+"""Monitoring of node status and recent cluster statistics.
 
     monitor = Monitor(store)
-    running = asyncio.create_task(monitor.run())
+    task = asyncio.create_task(monitor.run())
     view = await monitor.view()
 
-Twice a second the monitor takes a *sample*: it asks each node for its status, and times one read and one write. All
-tabs of a visitor share these requests. If nobody has looked for `VIEWED_WITHIN_S`, it sends none.
+Twice a second, the monitor takes a sample by fetching each node's status and timing one read and one write. All of a
+visitor's tabs share these samples. Sampling stops after `IDLE_TIMEOUT_S` without a viewer.
 
-The write renews a lease that does not exist. The store finds that out only when it applies the request. So the request
-takes the whole way of a write: to the leader, and onto the disks of a majority. But it makes no record and no revision,
-and needs no right to write. It leaves one small entry in the log, which the nodes trim as they do with all others.
+The write renews a lease that does not exist. Because this is detected only when the entry is applied, the request is
+fully replicated like any other write, yet creates no record or revision and needs no write permission. It leaves only a
+small log entry, which is trimmed as usual.
 """
 
 from __future__ import annotations
@@ -29,30 +29,29 @@ from kvstore.protocol import defaults
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import LEASE_ID_MAX, Member, NodeStatus
 
-SAMPLE_EVERY_S: Final = 0.5  # an election takes about a second, so it shows in the plots
-SAMPLES_FOR_S: Final = 60.0  # for longer times, there are the metrics of the nodes
-VIEWED_WITHIN_S: Final = 180.0  # somebody who comes back from another page finds the plots without a gap
-VIEW_WITHIN_S: Final = (
-    1.5  # above `_STATUS_TIMEOUT_S` and `_RESPONSES_WITHIN_S` together, which a first sample may take
-)
-_FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
-_RESPONSES_WITHIN_S: Final = 0.3  # a later response counts for the next sample
-_STATUS_TIMEOUT_S: Final = 0.7  # a busy node responds sooner. A dead one is down in the second sample after its death
-_PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # as long as programs wait. So the plots show how long they were held up
-_NO_LEASE: Final = LEASE_ID_MAX  # the store counts its own ids up from 1
+SAMPLE_EVERY_S: Final = 0.5  # short enough to show an election, which takes about a second
+SAMPLES_FOR_S: Final = 60.0  # node metrics cover longer periods
+VIEWED_WITHIN_S: Final = 180.0  # avoids a gap in the plots when a visitor leaves briefly
+VIEW_WITHIN_S: Final = 1.5  # the first sample can take `_STATUS_TIMEOUT_S` plus `_RESPONSE_WAIT_S`
+_FRESH_S: Final = 2 * SAMPLE_EVERY_S  # allows for one late sample
+_RESPONSES_WITHIN_S: Final = 0.3  # slower responses go into the next sample
+_STATUS_TIMEOUT_S: Final = 0.7  # enough for a busy node, yet detects a dead one within two samples
+_PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # the client default, so the plots show what applications see
+_NO_LEASE: Final = LEASE_ID_MAX  # generated lease ids count up from 1
 
 Role = Literal["leader", "follower", "candidate", "learner", "down"]
-# A node has another role if its disk has failed, or if it was removed. Then it counts as down.
+# Any other role means that the node's disk has failed or that it was removed, and is shown as down.
 _WORKING: Final[dict[str, Role]] = {role: role for role in ("leader", "follower", "candidate", "learner")}
 
 
 class NodeView(Struct, frozen=True):
-    """A member of the cluster. If it is down, `told` is the status that it told last, if any.
+    """The monitor's view of one member.
 
-    - `lag`: the number of committed entries that the node is not known to have. 0 if there is no leader.
-    - `down_for_s`: the time since the monitor last saw it working, or since the monitor first asked it.
-    - `problem`: why it is down or behind, in words. May be empty.
-    - `responds`: it has responded to the last request. So does a node whose disk has failed, though it counts as down.
+    - `last_status`: the most recent status that it reported, if any.
+    - `lag`: the number of committed entries that it is not known to have, or 0 if there is no leader.
+    - `down_for_s`: the time since it was last seen working, or since monitoring started.
+    - `problem`: why it is down or behind. May be empty.
+    - `is_reachable`: whether it responded to the last request. A node with a failed disk is reachable but down.
     """
 
     member: Member
@@ -69,11 +68,10 @@ class NodeView(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """The statistics at one moment, `at_s` seconds after 1970. A figure is None if no response came since the last
-    sample.
+    """Statistics at Unix time `at_s`. A value is None if no response has arrived since the previous sample.
 
-    - `writes_per_s`: the transactions of all clients that changed something, by the leader's revision.
-    - `write_ms`, `read_ms`: the time of one write and of one linearizable read, as this process saw it.
+    - `writes_per_s`: the cluster-wide write rate, derived from the leader's revision.
+    - `write_ms`, `read_ms`: the latency of a write and a linearizable read, as measured by this process.
     """
 
     at_s: float
@@ -84,7 +82,7 @@ class Sample(Struct, frozen=True):
 
 
 class Election(Struct, frozen=True):
-    """The leader `old` was last seen at `lost_s`, in seconds since 1970. `new` was first seen `within_s` later."""
+    """A leader change: `old` was last seen at Unix time `lost_s`, and `new` first seen `within_s` later."""
 
     lost_s: float
     old: str
@@ -93,11 +91,10 @@ class Election(Struct, frozen=True):
 
 
 class ClusterView(Struct, frozen=True):
-    """The cluster at the newest sample. `samples` has the oldest first.
+    """The cluster's state as of the latest sample. `samples` are oldest first, and `stored_bytes` includes history.
 
-    If no node responds, `error` is the code of the store's error. The other fields then have what was known before.
-    If one node refuses the access key, `error` is `unauthenticated`.
-    `stored_bytes` is the size of all records, with the history that is kept.
+    If no node responds, `error` holds the error code, and the other fields describe the last known state. If any node
+    rejects the access key, `error` is `unauthenticated`.
     """
 
     cluster_id: str = ""
@@ -112,13 +109,13 @@ class ClusterView(Struct, frozen=True):
 
     @property
     def elections(self) -> list[Election]:
-        """The changes of the leader that the samples show, the oldest first."""
+        """The leader changes in the samples, oldest first."""
         led = pairwise(sample for sample in self.samples if sample.leader)
         return [Election(a.at_s, a.leader, b.leader, b.at_s - a.at_s) for a, b in led if a.leader != b.leader]
 
 
 class Monitor:
-    """Takes samples while somebody looks. Each session has one."""
+    """Samples the cluster for one session while it has a viewer."""
 
     def __init__(self, store: Client) -> None:
         self._store = store
@@ -128,7 +125,7 @@ class Monitor:
         self._next_sample = asyncio.Event()
 
     async def run(self) -> None:
-        """Take samples until cancelled. Errors of the store are shown in the view, and are not raised."""
+        """Take samples until cancelled. Store errors are reported in the view rather than raised."""
         while True:
             await self._looked.wait()
             async with asyncio.TaskGroup() as group:
@@ -141,7 +138,7 @@ class Monitor:
                 self._looked.clear()
 
     async def view(self) -> ClusterView:
-        """Return the newest view. If it is old, wait for the next sample, but at most `VIEW_WITHIN_S`."""
+        """Return the latest view. If it is stale, wait up to `VIEW_TIMEOUT_S` for a new one."""
         self._note_viewer()
         if time.monotonic() - self._sampled_s > _FRESH_S:
             try:
@@ -151,7 +148,7 @@ class Monitor:
         return self._view
 
     async def changed(self) -> None:
-        """Return after the next sample."""
+        """Wait for the next sample."""
         self._note_viewer()
         await self._next_sample.wait()
 
@@ -161,7 +158,7 @@ class Monitor:
 
 
 class _Node:
-    """A member, and what it has told."""
+    """A member and its status probe."""
 
     def __init__(self, store: Client, member: Member) -> None:
         self.member = member
@@ -176,27 +173,28 @@ class _Node:
     def view(self, leader: NodeStatus | None) -> NodeView:
         member, status, told = self.member, self.status, self.probe.response
         role = _WORKING.get(status.role, "down") if status is not None else "down"
-        if role == "leader" and status is not leader:  # there is a newer term. A dead leader does not say so itself
+        if role == "leader" and status is not leader:  # superseded by a newer term, so this status is stale
             role = "down" if self.probe.is_waiting else "follower"
         if role != "down":
             self._worked_s = self.probe.responded_s
         applied = told.applied_index if told is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
-            # The leader's own numbers are of one moment. But a new leader does not know what a dead node has.
+            # Prefer the leader's match index, which is consistent with its commit index. A new leader has none for a
+            # dead node, so fall back to what the node last applied.
             held = max([applied, *(peer.match_index for peer in leader.peers if peer.name == member.name)])
             lag = max(0, leader.commit_index - held)
         down_for_s = round(time.monotonic() - self._worked_s, 1) if role == "down" else 0.0
         if status is not None:
             problem = status.storage_error or status.behind
-        else:  # the message of a timeout lists all nodes that the client has tried
+        else:  # hide timeout messages, which list every node that the client tried
             is_silent = self.probe.error in ("", "timeout", "unavailable")
-            problem = "It does not respond." if is_silent else self.probe.message
+            problem = "Not responding." if is_silent else self.probe.message
         return NodeView(member, role, told, lag, down_for_s, problem, status is not None)
 
 
 class _Sampler:
-    """Takes the samples from the moment when somebody looks until nobody does. Its requests are tasks of `group`."""
+    """Takes the samples for one continuous period of viewing, running its requests in `group`."""
 
     def __init__(self, store: Client, group: asyncio.TaskGroup) -> None:
         self._store = store
@@ -205,12 +203,12 @@ class _Sampler:
         self._read = Probe(lambda: probe_quorum(store, timeout=_PROBE_TIMEOUT_S))
         self._write = Probe(self._write_nothing)
         self._nodes: dict[str, _Node] = {}
-        self._known: NodeStatus | None = None  # the status that knows most
-        self._counted: tuple[float, int] | None = None  # a time, and the leader's revision then
+        self._known: NodeStatus | None = None  # the most up-to-date status from any node
+        self._counted: tuple[float, int] | None = None  # when the leader last responded, and its revision
         self._samples: deque[Sample] = deque(maxlen=round(SAMPLES_FOR_S / SAMPLE_EVERY_S))
 
     async def sample(self) -> ClusterView:
-        """Take a sample, and return the view with it."""
+        """Take a sample, and return the updated view."""
         if not self._statuses():
             await self._find_members()
         awaited = [self._read.start(self._group), self._write.start(self._group)]
@@ -231,7 +229,7 @@ class _Sampler:
         samples, known = list(self._samples), self._known
         error = "" if statuses else self._any_node.error or "timeout"
         if any(node.probe.error == "unauthenticated" for node in self._nodes.values()):
-            error = "unauthenticated"  # a node that is cut off still responds, because it does not know that yet
+            error = "unauthenticated"  # one rejection is enough, because a partitioned node may still accept the key
         if known is None:
             return ClusterView(samples=samples, error=error)
         return ClusterView(
@@ -250,7 +248,7 @@ class _Sampler:
         return [status for node in self._nodes.values() if (status := node.status) is not None]
 
     async def _find_members(self) -> None:
-        """Ask any node for the members. Only the first sample waits for the response."""
+        """Fetch the member list from any node. Only the first sample waits for the response."""
         asking = self._any_node.start(self._group)
         if not self._samples:
             await asking
@@ -259,8 +257,7 @@ class _Sampler:
             self._learn(told)
 
     def _learn(self, status: NodeStatus) -> None:
-        """Take the members from a status."""
-        if self._known is not None and self._known.cluster_id != status.cluster_id:  # as after a restore
+        if self._known is not None and self._known.cluster_id != status.cluster_id:  # for example, after a restore
             self._nodes, self._counted = {}, None
         self._known = status
         self._nodes = {one.name: self._nodes.get(one.name) or _Node(self._store, one) for one in status.members}
@@ -268,7 +265,7 @@ class _Sampler:
             self._nodes[member.name].member = member
 
     def _writes_per_s(self, leader: NodeStatus | None) -> float | None:
-        """Return the revisions in a second between the leader's newest response and the one before."""
+        """Return the revisions per second between the leader's last two responses."""
         node = self._nodes.get(leader.name) if leader is not None else None
         if leader is None or node is None:
             return None

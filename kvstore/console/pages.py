@@ -1,7 +1,7 @@
-"""The pages. Each asks the cluster, and returns the values for its template.
+"""Page handlers, each of which queries the cluster and returns a template context.
 
-If a page raises `KvError`, its template is shown without these values, and with the error. After `access_denied`, it
-gets the prefixes that the visitor may read instead.
+If a handler raises `KvError`, its template is rendered with the error instead. For `access_denied`, the template also
+receives the prefixes that the visitor may read.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from kvstore.protocol.keys import KEY_BYTES_MAX, parse_key
 from kvstore.protocol.model import NodeReport, Record, key_after, prefix_end
 
 PAGE_RECORDS: Final = 50  # two screens
-ROWS_MAX: Final = 200  # of events and of slow requests, from all nodes together
-# A node counts the first number in a moment. The visitor can then ask for the next one.
+ROWS_MAX: Final = 200  # events or slow requests, across all nodes
+# Record limits for the sizes page. The first is quick to count, and the visitor can step up to the others.
 COUNTED_RECORDS: Final = (100_000, 1_000_000, 10_000_000)
-_REPORT_TIMEOUT_S: Final = 1.5  # a page is shown without a node that takes longer
+_REPORT_TIMEOUT_S: Final = 1.5  # slower nodes are left off the page
 
 Values = dict[str, Any]
 
 
 class Visit(NamedTuple):
-    """One request: the client with the visitor's access key, the newest sample, and the parameters of the address."""
+    """A page request: the visitor's client, the latest cluster view, and the query parameters."""
 
     client: Client
     cluster: ClusterView
@@ -37,17 +37,17 @@ class Visit(NamedTuple):
 
     @property
     def level(self) -> Level:
-        """Without a leader, a single node is asked. So records can still be seen, though they may be old."""
+        """The read consistency level. Falls back to possibly stale local reads when there is no leader."""
         return "linearizable" if self.cluster.leader else "local"
 
     def key(self, parameter: str) -> bytes:
-        """Return the key in a parameter, or `b""` if there is none. Raises `Refused`."""
+        """Parse a query parameter as a key, defaulting to `b""`. Raises `Refused` if it is invalid."""
         try:
             key = parse_key(self.query.get(parameter, ""))
         except ValueError as error:
             raise Refused(str(error)) from None
         if len(key) > KEY_BYTES_MAX:
-            raise Refused(f"a key has at most {KEY_BYTES_MAX} bytes", code="key_too_large")
+            raise Refused(f"a key can be at most {KEY_BYTES_MAX} bytes long", code="key_too_large")
         return key
 
 
@@ -56,7 +56,7 @@ class Page(NamedTuple):
     load: Callable[[Visit], Awaitable[Values | web.Response]]
 
     async def respond(self, visit: Visit) -> tuple[Values | web.Response, KvError | None]:
-        """Return what the page has loaded, or its error. Raises `Refused` if a node refuses the access key itself."""
+        """Load the page, and return `(result, error)`. Raises `Refused` if a node rejects the access key."""
         try:
             return await self.load(visit), None
         except KvError as error:
@@ -66,7 +66,7 @@ class Page(NamedTuple):
 
 
 async def _reports(visit: Visit) -> dict[str, NodeReport]:
-    """Return the reports of the nodes, by name. A node that does not respond is left out."""
+    """Return each node's report by name, omitting nodes that do not respond."""
 
     async def ask(node: NodeView) -> NodeReport | None:
         try:
@@ -76,13 +76,13 @@ async def _reports(visit: Visit) -> dict[str, NodeReport]:
                 raise
             return None
 
-    # A node whose disk has failed counts as down, but it still tells why.
+    # A node with a failed disk counts as down, but its report explains why.
     reports = await asyncio.gather(*(ask(node) for node in visit.cluster.nodes if node.responds))
     return {report.name: report for report in reports if report is not None}
 
 
 async def _readable(visit: Visit) -> list[bytes]:
-    """Return the prefixes that the visitor may read, as far as the nodes tell them. Raises `Refused`."""
+    """Return the prefixes that the visitor may read, according to the nodes that respond. Raises `Refused`."""
     return sorted({prefix for report in (await _reports(visit)).values() for prefix in report.readable})
 
 

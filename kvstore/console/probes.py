@@ -1,4 +1,4 @@
-"""A probe is a request to the store that is repeated periodically. Nobody has to wait for its response."""
+"""Periodic background requests to the store."""
 
 from __future__ import annotations
 
@@ -13,32 +13,31 @@ T = TypeVar("T")
 
 
 class Probe(Generic[T]):
-    """A request, and its newest response. At most one request is under way, so a slow node gets no more of them."""
+    """A repeatable request and its latest response. At most one is in flight, so they cannot pile up on a slow node."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]]) -> None:
         self._ask = ask
         self._asking: asyncio.Task[None] | None = None
         self._longest_ms: float | None = None
         self.response: T | None = None
-        """The newest response. It stays if a later request fails."""
+        """The latest successful response, kept even if a later request fails."""
         self.responded_s = 0.0
-        """When that response came, by `time.monotonic`."""
+        """When that response arrived, according to `time.monotonic`."""
         self.error = self.message = ""
-        """The code and the message of the error, if the last request failed."""
+        """The error code and message, if the last request failed."""
 
     @property
     def is_waiting(self) -> bool:
-        """True while a request is under way."""
         return self._asking is not None and not self._asking.done()
 
     def start(self, group: asyncio.TaskGroup) -> asyncio.Task[None]:
-        """Ask, unless a request is under way. Returns the task of the request, which raises no `KvError`."""
+        """Send the request unless it is already in flight, and return its task, which never raises `KvError`."""
         if self._asking is None or self._asking.done():
             self._asking = group.create_task(self._run())
         return self._asking
 
     def take_ms(self) -> float | None:
-        """Return the highest latency since the last call, in milliseconds. Returns None if none came."""
+        """Return and reset the highest latency since the last call, or None if no response has arrived."""
         longest_ms, self._longest_ms = self._longest_ms, None
         return longest_ms
 

@@ -1,10 +1,10 @@
-"""The sessions of visitors. Each is a client with the visitor's access key, and a monitor that uses this client.
+"""Visitor sessions, each with its own monitor and a client that uses the visitor's access key.
 
 Rules
 
-- The secret of the key stays in the memory of this process. The browser only gets a random token.
-- A node checks the key at each sign-in. The console itself knows no key.
-- One access key cannot push out the sessions of another: beyond its own limit, it loses its own oldest session.
+- The key's secret stays in this process's memory. The browser receives only a random token.
+- A node verifies the key at every sign-in. The console has no list of keys.
+- One access key cannot evict another's sessions. At its limit, it loses its own oldest session.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.secret import check_secret, hash_of
 
-SESSIONS_MAX: Final = 64  # each has a connection to every node, and sends ten small requests a second while it is used
+SESSIONS_MAX: Final = 64  # each connects to every node, and sends ten small requests a second while active
 SESSIONS_OF_KEY_MAX: Final = 8  # a few people with a few browsers
-IDLE_S: Final = 30 * 60.0  # a page that keeps itself up to date counts as use, while it can be seen
-LIFE_S: Final = 12 * 3600.0  # a long day of work
-# Nobody can guess a secret. These limits keep strangers from using the console to flood the nodes with connections.
-ATTEMPTS_MAX: Final = 10  # from one address, of those that failed or still run. A person mistypes less often
+IDLE_S: Final = 30 * 60.0  # a visible auto-refreshing page counts as activity
+LIFE_S: Final = 12 * 3600.0  # a long working day
+# Secrets are unguessable. These limits only stop attackers from flooding the nodes through the console.
+ATTEMPTS_MAX: Final = 10  # failed or pending sign-ins per address; enough for typing errors
 ATTEMPTS_KEPT_S: Final = 60.0
-_CHECKS_MAX: Final = 32  # sign-ins that wait for the nodes, from all addresses
+_CHECKS_MAX: Final = 32  # across all addresses
 _ADDRESSES_MAX: Final = 10_000  # about 2 MB
 _TOKEN_BYTES: Final = 32
 
 
 class Session:
-    """`name` is that of the access key, or empty for a visitor without one. `requests` counts those that run now."""
+    """A visitor's session. `name` is the access key's name (empty for a guest); `requests` counts those in flight."""
 
     def __init__(self, name: str, client: Client) -> None:
         self.name = name
@@ -60,10 +60,10 @@ class Session:
 
 
 class Sessions:
-    """All sessions of a console.
+    """The console's session store.
 
-    Of `cluster`, the access key is never used. Its certificate is used only with `shares_certificate`, for visitors
-    without a key. Raises `ValueError` and `StartupError` if a certificate cannot be used.
+    The access key in `cluster` is never used. Its certificate is used only for guests, and only with
+    `share_certificate`. Raises `ValueError` or `StartupError` if a certificate is unusable.
     """
 
     def __init__(self, cluster: Cluster, *, shares_certificate: bool = False, insecure: bool = False) -> None:
@@ -71,22 +71,22 @@ class Sessions:
         self._tls = tls_of(replace(cluster, certificate="", key=""))
         self._guest_tls = tls_of(cluster) if shares_certificate else self._tls
         self._stays_here = not (cluster.ca or insecure)
-        self._sessions: dict[bytes, Session] = {}  # by the hash of the token, the oldest first
+        self._sessions: dict[bytes, Session] = {}  # keyed by token hash, oldest first
         self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_KEPT_S)
         self._checks = 0
         self._closing: set[asyncio.Task[None]] = set()
 
     async def sign_in(self, key: str | None, address: str) -> str:
-        """Begin a session, and return its token. `key` is `NAME:SECRET`, or None for a visitor without a key.
-        `address` is the visitor's IP address.
+        """Start a session for a visitor at IP `address`, and return its token.
 
-        Raises `Unavailable` with the code `overloaded` at a limit, and any `KvError` with which the nodes respond.
+        `key` is `NAME:SECRET`, or None for a guest. Raises `Unavailable` (`overloaded`) if a limit is reached, or any
+        `KvError` from the nodes.
         """
         credentials = None if key is None else self._credentials(key)
         network = _network_of(address)
         attempts = self._attempts.get(network, 0)
         if attempts >= ATTEMPTS_MAX or self._checks >= _CHECKS_MAX:
-            raise Unavailable("there were too many attempts to sign in; try again in a minute", code="overloaded")
+            raise Unavailable("too many sign-in attempts; try again in a minute", code="overloaded")
         self._attempts[network] = attempts + 1
         client = Client(
             self._cluster.addresses,
@@ -97,7 +97,7 @@ class Sessions:
         name = "" if credentials is None else credentials.name
         self._checks += 1
         try:
-            await client.status()  # any node checks the key, even if there is no leader
+            await client.status()  # any node can verify the key, even without a leader
             self._make_room(name)
         except BaseException:
             await client.close()
@@ -110,7 +110,7 @@ class Sessions:
         return token
 
     def use(self, token: str) -> Session | None:
-        """Return the session of a token, or None if it has none any more."""
+        """Return the token's session and reset its idle timer, or None if it is unknown or expired."""
         session = self._sessions.get(hash_of(token)) if token.isascii() else None
         if session is None or session.has_expired:
             return None
@@ -118,7 +118,7 @@ class Sessions:
         return session
 
     def end(self, *ended: Session | None) -> None:
-        """End sessions at once. Their connections close a moment later."""
+        """End sessions immediately, and close their connections in the background."""
         for hashed, session in tuple(self._sessions.items()):
             if session in ended:
                 del self._sessions[hashed]
@@ -139,8 +139,8 @@ class Sessions:
             if is_node_name(name):
                 return Credentials(name, check_secret(secret), self._stays_here)
         except ValueError as error:
-            raise Refused(f"write the access key as NAME:SECRET; {error}", code="unauthenticated") from None
-        raise Refused("write the access key as NAME:SECRET, without the rest of its URL", code="unauthenticated")
+            raise Refused(f"enter the access key as NAME:SECRET; {error}", code="unauthenticated") from None
+        raise Refused("enter the access key as NAME:SECRET, without the rest of its URL", code="unauthenticated")
 
     def _make_room(self, name: str) -> None:
         self.end_expired()
@@ -154,6 +154,6 @@ class Sessions:
 
 
 def _network_of(address: str) -> str:
-    """Return whose attempts are counted together. With IPv6, one machine has a whole network of 64 bits."""
+    """Return an IPv4 address unchanged, or the /64 prefix of an IPv6 address, which one host usually controls."""
     ip = ipaddress.ip_address(address)
     return address if ip.version == 4 else ip.packed[:8].hex()

@@ -1,4 +1,4 @@
-"""`serve`, `join` and `dev`: the commands that run nodes."""
+"""The `serve`, `join` and `dev` commands, which run nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def parse_peers(text: str) -> tuple[Member, ...]:
-    """Return the members in `name=peer_address[/client_address],…`. Raises `click.BadParameter`."""
+    """Parse `name=peer_address[/client_address],…` into members. Raises `click.BadParameter`."""
     from kvstore.raft.model.members import MEMBERS_MAX
     from kvstore.server.identity import check_name
 
@@ -49,7 +49,7 @@ def parse_peers(text: str) -> tuple[Member, ...]:
             raise click.BadParameter(f"{part.strip()!r}: {error.message}") from None
         members.append(Member(name, peer, client, "", True))
     if len(members) > MEMBERS_MAX:
-        raise click.BadParameter(f"a cluster has at most {MEMBERS_MAX} members")
+        raise click.BadParameter(f"a cluster can have at most {MEMBERS_MAX} members")
     if len({member.name for member in members}) != len(members):
         raise click.BadParameter("two nodes have the same name")
     taken = [address for member in members for address in (member.peer_address, member.client_address) if address]
@@ -68,11 +68,10 @@ log_level_option = click.option(
 
 
 def node_options(command: F) -> F:
-    """Add the options that every node has. The command gets them as `options`, `log` and `parent_pipe`.
+    """Add the options common to all nodes, and pass them to the command as `options`, `log` and `parent_pipe`.
 
-    All options that are named like a field of `ServerOptions` go to `options`, also those that only this command has.
-
-    The command ends with exit code 0 if its node was removed from the cluster.
+    Any option named after a `ServerOptions` field is collected into `options`, including the command's own. The command
+    exits with code 0 if its node is removed from the cluster.
     """
     options = [
         click.option("--name", required=True, help="The node's name. It is unique in the cluster and never changes."),
@@ -111,7 +110,7 @@ def node_options(command: F) -> F:
         ),
         click.option("--ca", default="", metavar="FILE", help="The CA certificate, if it is not in --certs."),
         click.option("--certificate", default="", metavar="FILE", help="The node's certificate, if not in --certs."),
-        click.option("--key", default="", metavar="FILE", help="The key of --certificate, if not beside it."),
+        click.option("--key", default="", metavar="FILE", help="The private key, if not next to --certificate."),
         click.option(
             "--insecure",
             is_flag=True,
@@ -200,7 +199,7 @@ def node_options(command: F) -> F:
         except ValueError as error:
             raise click.UsageError(f"{error} (--ca, --certificate, --key), or use --certs") from None
         if files is not None and not files.certificate:
-            raise click.UsageError("a node needs a certificate of its own: give --certificate or --certs")
+            raise click.UsageError("a node needs its own certificate: pass --certificate or --certs")
         own = ServerOptions(**given, certificates=files, retention=retention, version=version())
         try:
             return command(*args, options=own, log=server_log(own.name, log_format, log_level), **kwargs)
@@ -217,12 +216,11 @@ def node_options(command: F) -> F:
 
 
 def check_addresses(options: ServerOptions) -> None:
-    """Check that the node can listen, and that other machines can connect to the addresses that the cluster is going to
-    record. Raises `click.UsageError`."""
+    """Raise `click.UsageError` unless the node has listen addresses and valid addresses to advertise."""
     if not options.peer_listen or not options.client_listen:
         raise click.UsageError(
-            "say where this node listens: pass --listen and --client-listen, or for `kvstore serve` also --peers, "
-            "with both addresses of this node"
+            "missing listen address: pass --listen and --client-listen or, for `kvstore serve`, list both of this "
+            "node's addresses in --peers"
         )
     for option, own, told in (
         ("", options.peer_listen, options.peer_advertise),
@@ -244,13 +242,15 @@ token_option = click.option(
 
 
 def _first_key(path: str) -> SetAccess:
-    """Return the request that creates the access key in a file. Raises `click.BadParameter`."""
+    """Read an admin key from a file, and return the request that creates it. Raises `click.BadParameter`."""
     try:
         name, _, secret = read_private(path).partition(":")
         request = SetAccess(name, True, admin=True, secret=hash_of(check_secret(secret)))
         check_mutation(request, 0)
     except (ValueError, Refused) as error:
-        raise click.BadParameter(f"{path} needs one line, NAME:SECRET: {error}", param_hint="--admin-key") from None
+        raise click.BadParameter(
+            f"{path} must contain one line, NAME:SECRET: {error}", param_hint="--admin-key"
+        ) from None
     return request
 
 
@@ -319,7 +319,7 @@ def serve(
         raise click.UsageError(f"{name} is not in --peers; to add a node to a running cluster, use `kvstore join`")
     options = msgspec.structs.replace(
         options,
-        # Without a token, --peers only names addresses. The data directory must then know its cluster already.
+        # Without a token, --peers only supplies addresses, and the data directory must already belong to a cluster.
         founding_id=bootstrap_hash([member.name for member in members], cluster_token)
         if members and cluster_token
         else "",

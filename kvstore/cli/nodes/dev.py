@@ -1,12 +1,11 @@
-"""`kvstore dev`: a whole cluster on this machine, for development and for tests of failures.
+"""The supervisor behind `kvstore dev`, which runs a local cluster for development and failure testing.
 
-A supervisor starts one child process for each node. It prints the child's output with the node's name in front, and
-restarts a dead node if it is told to. `DATA/cluster.json` tells other programs which node runs where, such as a demo
-that kills the leader. The file is replaced atomically whenever that changes. The supervisor holds `DATA/dev.lock`, so a
-second one in the same directory changes nothing.
+It starts one child process per node, prefixes each line of output with the node's name, and optionally restarts dead
+nodes. It publishes process ids and addresses in `DATA/cluster.json`, which is replaced atomically on every change. A
+lock on `DATA/dev.lock` keeps a second supervisor out of the directory.
 
-Each child runs in a session of its own, so Ctrl-C reaches only the supervisor. It also holds a pipe to the supervisor,
-so it ends even if the supervisor is killed.
+Each child runs in its own session, so that Ctrl-C reaches only the supervisor. It also watches a pipe from the
+supervisor, so that it exits even if the supervisor is killed.
 """
 
 from __future__ import annotations
@@ -39,9 +38,9 @@ from kvstore.system.files.private import check_private, private
 HOST = "127.0.0.1"
 CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT
 HTTP_PORT_ABOVE = 30
-# A node stops within 6 s (leadership transfer 2 s, drain 2 s, close 2 s). After `STOP_S` it is killed.
+# A clean shutdown takes at most 6 s: 2 s each to transfer leadership, drain and close.
 STOP_S = 8.0
-# Longer lines are printed in parts.
+# Longer lines are split.
 _LINE_BYTES_MAX = 64 * 1024
 _LEADER_POLL_S = 0.1
 
@@ -53,11 +52,11 @@ class DevOptions(Struct, frozen=True, kw_only=True):
     restart_after_s: float | None
     log_level: str
     admin_key: str = ""
-    """The file with the first access key, or empty."""
+    """Path of the file containing the initial admin key, if any."""
 
 
 class _Node:
-    """One child: its addresses, its directory, and its process while it runs."""
+    """A supervised node. `process` is None while it is not running."""
 
     def __init__(self, name: str, peer_port: int, data_dir: Path) -> None:
         self.name = name
@@ -72,7 +71,7 @@ class _Node:
 
 
 class Supervisor:
-    """Runs the nodes until it is told to stop."""
+    """Starts, monitors and stops the node processes."""
 
     def __init__(self, options: DevOptions) -> None:
         self._options = options
@@ -92,13 +91,13 @@ class Supervisor:
 
     @property
     def url(self) -> str:
-        """The URL of the cluster, with the first access key if there is one."""
+        """The cluster URL, including the path of the initial admin key if there is one."""
         key = self._options.admin_key
         return f"kvstore://{self.endpoints}?secret_file={quote(key)}" if key else self.endpoints
 
     @property
     def cluster_id(self) -> str:
-        """The id that the directories of the nodes name. Empty until the cluster is bootstrapped."""
+        """The cluster id stored in the data directories. Empty until the cluster is bootstrapped."""
         for node in self._nodes:
             with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
                 if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_bootstrapped:
@@ -106,7 +105,7 @@ class Supervisor:
         return ""
 
     async def run(self) -> int:
-        """Run until SIGINT, SIGTERM, or until no node is left. Returns the exit code. Raises `StartupError`."""
+        """Run until signalled or until all nodes have exited, and return the exit code. Raises `StartupError`."""
         release = self._lock()
         try:
             return await self._run()
@@ -114,7 +113,7 @@ class Supervisor:
             release()
 
     def _lock(self) -> Callable[[], None]:
-        """Lock the directory for this supervisor. Returns a function that unlocks it."""
+        """Lock the data directory, and return a function that unlocks it."""
         path = self._path / "dev.lock"
         try:
             SystemFiles().make_dirs(str(self._path))
@@ -123,8 +122,8 @@ class Supervisor:
             raise StartupError(f"cannot use the data directory {self._path}: {error}") from error
         if release is None:
             raise StartupError(
-                f"another `kvstore dev` runs in {self._path}: use that one, stop it, or start this one with another "
-                "--data-dir and --base-port",
+                f"another `kvstore dev` is running in {self._path}: use it, stop it, or choose a different --data-dir "
+                "and --base-port",
                 code="data_dir_in_use",
             )
         return release
@@ -147,11 +146,11 @@ class Supervisor:
             announcing.cancel()
             await asyncio.wait([announcing])
             (self._path / "cluster.json").unlink(missing_ok=True)
-        self._say("all nodes have ended")
-        if self._refused is not None:  # printed again, because later output has hidden it
+        self._say("all nodes have exited")
+        if self._refused is not None:  # repeat the error, which later output has buried
             error = self._refused.last_error
             hint = ": use --base-port" if error.startswith("[address_in_use]") else ""
-            self._say(f"{self._refused.name} refused to start: {error}{hint}")
+            self._say(f"{self._refused.name} failed to start: {error}{hint}")
         return self._exit_code
 
     # --- children -----------------------------------------------------------------------------------------------------
@@ -162,11 +161,11 @@ class Supervisor:
             code = await self._run_once(node)
             if self._stopping.is_set():
                 return
-            self._say(f"{node.name} ended: {_describe(code)}")
+            self._say(f"{node.name} stopped: {_describe(code)}")
             if code == 0:
-                return  # it was told to stop, or it has left the cluster
+                return  # stopped deliberately, or removed from the cluster
             if code == STARTUP and node.starts == 1:
-                # Another start would also fail (a port is in use, or the data belongs to another cluster), so give up.
+                # Retrying would not help: a port is in use, for example, or the data belongs to another cluster.
                 self._exit_code = STARTUP
                 self._refused = self._refused or node
                 self._stopping.set()
@@ -174,12 +173,12 @@ class Supervisor:
             if self._options.restart_after_s is None or code == STARTUP:
                 self._exit_code = 1
                 return
-            self._say(f"{node.name} starts again in {self._options.restart_after_s:g} s")
+            self._say(f"restarting {node.name} in {self._options.restart_after_s:g} s")
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), self._options.restart_after_s)
 
     async def _run_once(self, node: _Node) -> int:
-        """Run a node once. Returns its exit code. A negative one is the signal that ended it."""
+        """Run a node and return its exit code, or the negated signal number if it was killed."""
         process = node.process = await asyncio.create_subprocess_exec(
             *self._command(node),
             stdin=PIPE,
@@ -225,8 +224,8 @@ class Supervisor:
         ]  # fmt: skip
 
     async def _pass_on(self, node: _Node, process: Process) -> None:
-        """Print a child's output, line by line, with its name in front."""
-        assert process.stdout is not None, "started with a pipe"
+        """Print each line of a child's output, prefixed with its name."""
+        assert process.stdout is not None, "stdout must be a pipe"
         rest = b""
         while chunk := await process.stdout.read(_LINE_BYTES_MAX):
             *lines, rest = (rest + chunk).split(b"\n")
@@ -243,12 +242,11 @@ class Supervisor:
             node.last_error = text.removeprefix("error ")
         self._print(node.name, text)
 
-    # --- what others are told -----------------------------------------------------------------------------------------
+    # --- status output ------------------------------------------------------------------------------------------------
 
     async def _announce(self) -> None:
-        """Print how to use the cluster, when it can be used. `cluster_id` makes sure that it is this cluster, not
-        another one on the same ports."""
-        while not self.cluster_id:  # noqa: ASYNC110  # other processes write it
+        """Print connection instructions once the cluster is ready, ignoring any other cluster on the same ports."""
+        while not self.cluster_id:  # noqa: ASYNC110  # written by the child processes
             await asyncio.sleep(_LEADER_POLL_S)
         self._write_cluster()
         async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
@@ -260,12 +258,12 @@ class Supervisor:
                 except KvError as error:
                     if error.code == "unauthenticated":
                         self._say(f"{len(self._nodes)} nodes; data in {self._path}")
-                        self._say(f"this cluster has access keys: put the URL of one into {VARIABLES[0]}")
+                        self._say(f"this cluster requires an access key: set {VARIABLES[0]} to a key's URL")
                         return
-                    # Not ready: no node listens, there is no leader, or another cluster uses the ports.
+                    # Not ready: no node is listening, there is no leader, or another cluster holds the ports.
                 await asyncio.sleep(_LEADER_POLL_S)
-        self._say(f"{len(self._nodes)} nodes, {status.leader} leads; data in {self._path}")
-        self._say("to use it from another terminal, paste this line there:")
+        self._say(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
+        self._say("to connect from another terminal, run:")
         self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
 
     def _write_cluster(self) -> None:
@@ -292,13 +290,13 @@ class Supervisor:
 
     def _signalled(self) -> None:
         if self._stopping.is_set():
-            self._say("stopping at once")
+            self._say("stopping immediately")
             for node in self._nodes:
                 if node.process is not None:
                     with contextlib.suppress(ProcessLookupError):
                         node.process.kill()
         else:
-            self._say("stopping; press Ctrl-C again to stop at once")
+            self._say("stopping; press Ctrl-C again to stop immediately")
             self._exit_code = 0
             self._stopping.set()
 
@@ -309,7 +307,7 @@ class Supervisor:
         self._write(f"{name:<{self._width}} | {text}")
 
     def _write(self, line: str) -> None:
-        # A line that cannot be written is lost, because the cluster must survive a full disk.
+        # Drop output that cannot be written, because the cluster must survive a full disk.
         with contextlib.suppress(OutputLost):
             say(line)
             check_output()
@@ -322,8 +320,7 @@ def run_dev(options: DevOptions) -> int:
 
 
 def _kept_token(path: Path) -> str:
-    """Return the token of this cluster. It is random, and is kept beside the data in a private file. Raises
-    `StartupError` if others can read that file."""
+    """Return the cluster token, generating it on first use. Raises `StartupError` if its file is not private."""
     try:
         with open(path, "x", opener=private) as file:
             token = secrets.token_hex(16)

@@ -1,6 +1,6 @@
-"""Adds this node to a running cluster: first as a learner, and as a voter when it has caught up.
+"""Joining a running cluster, first as a learner and then, once caught up, as a voter.
 
-Each step may be repeated. If a join was interrupted, the same command continues it.
+Every step is idempotent, so running the command again resumes an interrupted join.
 """
 
 from __future__ import annotations
@@ -23,11 +23,10 @@ from kvstore.server.identity import UNFINISHED, meta_of
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Log, SystemFiles
 
-# How often the node checks its progress.
 _POLL_S = 0.1
-# How long to try to get the vote. In a busy store of many gigabytes, the copy of a snapshot comes first.
+# Generous, because a large, busy store must first transfer a snapshot of many gigabytes.
 CATCH_UP_S = 3600.0
-# After this time without any progress, a warning says so. A leader that reaches the node sends it data far more often.
+# Warn after this long without progress. A leader that can reach the node sends data far more often.
 _SILENT_S = 10.0
 
 
@@ -44,8 +43,8 @@ def join(
     status = asyncio.run(_ask(endpoints, timeout_s, options))
     if status.cluster_version > versions.VERSION:
         raise StartupError(
-            f"the cluster has version {status.cluster_version}, but this program knows only versions up to "
-            f"{versions.VERSION}: join with a newer program; nothing was changed",
+            f"the cluster is at version {status.cluster_version}, but this release supports only versions up to "
+            f"{versions.VERSION}: upgrade kvstore before joining; nothing was changed",
             code="data_format_newer",
         )
     _check(options, status)
@@ -65,16 +64,16 @@ async def _ask(endpoints: str, timeout_s: float, options: ServerOptions) -> Node
 
 
 def _connect(endpoints: str, timeout_s: float, options: ServerOptions, cluster_id: str = "") -> Client:
-    """Return a client that trusts the CA of the node, unless the endpoints name another one.
+    """Return a client that trusts the node's CA, unless the URL specifies another.
 
-    The endpoints must prove an admin. The certificate of the node does not: otherwise a removed one could come back."""
+    The URL must carry admin credentials. If the node's certificate were enough, a removed node could rejoin.
+    """
     ca = "" if options.certificates is None or parse_cluster(endpoints).ca else options.certificates.ca
     return kvstore.connect(endpoints, timeout_s=timeout_s, cluster_id=cluster_id, ca=ca)
 
 
 def _check(options: ServerOptions, status: NodeStatus) -> None:
-    """Raise the errors that the cluster would raise, before the directory belongs to this node for good. Raises
-    `KvError`."""
+    """Raise `KvError` if the cluster would reject this node, before its data directory is permanently claimed."""
     if status.members and not any(member.peer_address for member in status.members):
         raise Refused("a node can join only with the URL of an admin key: nothing was changed", code="access_denied")
     meta = meta_of(SystemFiles(), options.data_dir)
@@ -111,7 +110,7 @@ async def _become_member(client: Client, node: ServerNode, log: Log, stay_learne
         log.info("added as a learner", name=options.name)
     if member is not None and member.node_id != node.raft.node_id:
         raise StartupError(
-            f"the cluster knows {options.name} with another data directory (node id {member.node_id}, this one is "
+            f"{options.name} is already a member with another data directory (node id {member.node_id}, this one is "
             f"{node.raft.node_id}): choose another name, or run `kvstore leave {options.name}` first",
             code="node_identity_changed",
         )
@@ -137,11 +136,11 @@ async def _catch_up(
                 member = _find(await client.member_promote(name), name)
                 continue
         except Refused as error:
-            if error.code == "not_learner":  # an earlier attempt has succeeded
+            if error.code == "not_learner":  # an earlier attempt succeeded
                 return
             if error.code not in ("not_caught_up", "member_unreachable"):
                 raise
-        except StartupError:  # the cluster has a newer version now, which this program does not know
+        except StartupError:  # the cluster has since moved to a version that this release does not support
             raise
         except KvError as error:
             log.warning("not promoted yet", code=error.code, message=error.message)
@@ -154,7 +153,8 @@ async def _catch_up(
             warn_at = loop.time() + _SILENT_S
             address = _as_member(node.options, "").peer_address
             log.warning(
-                "nothing arrives", message=f"check that the other nodes can reach this one at {address} (--advertise)"
+                "not receiving data",
+                message=f"check that the other nodes can reach this one at {address} (--advertise)",
             )
         await asyncio.sleep(_POLL_S)
 

@@ -1,10 +1,9 @@
-"""Runs one node as a process until a signal ends it.
+"""Running a node as a process.
 
-`run_node` does the whole work. A test may replace its environment: the power-loss test uses files that lose everything
-that was not synced.
+SIGTERM or SIGINT starts a graceful, time-limited shutdown, in which a leader transfers leadership and in-flight
+requests complete. A second signal exits immediately, without losing any acknowledged write.
 
-SIGTERM and SIGINT stop the node cleanly, within a limited time: a leader transfers leadership, and open requests get
-their responses. A second signal ends the process at once. That loses no write that was acknowledged.
+Tests can supply their own environment, such as a file system that simulates power loss.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.descriptors import raise_limit
 from kvstore.system.env import Environment, Log, LoopScheduler, system_environment
 
-# A thread that has finished a sync must soon get the interpreter, although the loop is busy. With Python's default of 5
-# ms it waited 10 ms. With this value it waits 0.3 ms.
+# A thread returning from fsync must regain the GIL quickly even when the loop is busy. The measured wait is 10 ms with
+# Python's default interval of 5 ms, and 0.3 ms with this value.
 SWITCH_INTERVAL_S = 0.0001
 
 EnvironmentFactory = Callable[[asyncio.AbstractEventLoop], Environment]
@@ -42,13 +41,12 @@ async def run_node(
     when_serving: WhenServing | None = None,
     parent_pipe: bool = False,
 ) -> None:
-    """Run a node until a signal comes, or until it cannot go on.
+    """Run a node until it receives a signal or hits a fatal error.
 
-    `when_serving` runs once the node serves. If it raises an error, the node stops cleanly, and this raises the same
-    error. With `parent_pipe`, the node also stops when standard input ends, which happens when its parent process is
-    gone.
+    `on_ready` runs once the node is serving. If it raises, the node stops cleanly and the exception propagates. With
+    `parent_pipe`, the node also stops at the end of standard input, which means that its parent has exited.
 
-    Raises `StartupError`, also if the node was removed from its cluster, and `InternalError` after a bug.
+    Raises `StartupError` if the node cannot start or was removed from its cluster, and `InternalError` on a bug.
     """
     loop = asyncio.get_running_loop()
     ending: asyncio.Future[KvError | None] = loop.create_future()
@@ -59,7 +57,7 @@ async def run_node(
 
     def signalled(number: int) -> None:
         if ending.done():
-            log.warning("stopping at once", signal=signal.Signals(number).name)
+            log.warning("stopping immediately", signal=signal.Signals(number).name)
             os._exit(128 + number)
         log.info("stopping", signal=signal.Signals(number).name)
         end(None)
@@ -70,7 +68,7 @@ async def run_node(
         loop.add_reader(sys.stdin.fileno(), _parent_gone, loop, end)
 
     def failed(error: KvError) -> None:
-        # With a failed disk, the node still serves local reads. After any other error it can do nothing.
+        # A node with a failed disk can still serve local reads.
         if error.code != "storage_failed":
             end(error)
 
@@ -82,7 +80,7 @@ async def run_node(
         starting = asyncio.ensure_future(node.start())
         either: list[asyncio.Future[Any]] = [starting, ending]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if node.bootstrap is not None or node.repair is not None:  # a signal has come, and these may never finish
+        if node.bootstrap is not None or node.repair is not None:  # signalled during a phase that may never finish
             starting.cancel()
         await asyncio.wait([starting])
         if starting.cancelled():
@@ -127,10 +125,10 @@ def serve(
     when_serving: WhenServing | None = None,
     parent_pipe: bool = False,
 ) -> None:
-    """Run a node as the main work of this process, on uvloop if it is installed."""
+    """Configure the process and run a node, on uvloop if it is installed."""
     raise_limit()
     make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
-    with suppress(ModuleNotFoundError):  # uvloop does not exist for every system
+    with suppress(ModuleNotFoundError):  # uvloop is not available on every platform
         make_loop = import_module("uvloop").new_event_loop
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)
@@ -147,8 +145,7 @@ def serve(
 
 
 def _freeze() -> None:
-    """Exclude all living objects from garbage collections, because they live as long as the node. Objects that have
-    been replaced since the last time are collected first."""
+    """Collect garbage, then exclude the survivors from future collections, as they live as long as the node."""
     gc.unfreeze()
     gc.collect()
     gc.freeze()

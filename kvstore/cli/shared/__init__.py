@@ -1,5 +1,5 @@
-"""The shared parts of the commands: options (`options.py`), output (`text.py`), and logs (`logs.py`)."""
+"""Code shared by the commands: options (`options.py`), output (`text.py`) and logging (`logs.py`)."""
 
-# Fewer garbage collections. Imports leave hardly any garbage. Almost no object on a node's hot path is cyclic, and the
-# collector does not track messages and responses at all.
+# Collect garbage less often. Imports and a node's hot path create almost no reference cycles, and messages and
+# responses are not tracked by the collector at all.
 GC_THRESHOLDS = (20_000, 50, 100)

@@ -1,4 +1,4 @@
-"""The structured log of a node, on standard error: text on a terminal, otherwise JSON."""
+"""Structured logging to standard error."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ LEVELS = ("debug", "info", "warning", "error")
 
 
 class LossyStream:
-    """A stream that ignores errors. If a log line cannot be written, because the disk is full or nobody reads the pipe,
-    it is lost. A node must not fail because of its log, least of all while it deals with a full disk."""
+    """A stream that ignores write errors, so that logging to a full disk or a broken pipe cannot crash a node."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -34,8 +33,7 @@ class LossyStream:
 
 
 def server_log(node: str, log_format: str, level: str) -> Log:
-    """Return a log that adds the node's name to every line. With `auto`, the format is `console` on a terminal,
-    otherwise `json`."""
+    """Return a logger that adds the node's name to each line. `auto` means `console` on a terminal, else `json`."""
     with _without_rich():
         import structlog  # slow to import, and only nodes need it
 
@@ -62,8 +60,7 @@ def server_log(node: str, log_format: str, level: str) -> Log:
 
 @contextmanager
 def _without_rich() -> Iterator[None]:
-    """Hide the package rich in this block. structlog would load it for tracebacks in colour, which this log does not
-    have. That would make the start of a node a fifth longer."""
+    """Stop structlog from importing rich, which we do not use and which would add 20% to a node's startup time."""
     hidden = sys.modules.setdefault("rich", None) is None  # type: ignore[arg-type]
     try:
         yield

@@ -1,4 +1,4 @@
-"""Options that several commands share, and the connection to the cluster."""
+"""Shared options and parameter types."""
 
 from __future__ import annotations
 
@@ -26,23 +26,22 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 REDIS_ADDRESS = "127.0.0.1:6379"
 
-# The type of an option whose value is a key or a part of one. It may have any bytes, and not only those of UTF-8.
+# The type for keys and prefixes, which need not be valid UTF-8.
 BYTES = click.UNPROCESSED
 
-# A number that begins with a dash. None of its letters is a short option; otherwise click would take it for one.
+# No character accepted here may be used as a short option, because the two would be ambiguous.
 _NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
 
 
 class DataCommand(click.Command):
-    """A command whose arguments are data. Scripts pass them as "$KEY" and "$VALUE", so they may begin with a dash:
+    """A command whose arguments are arbitrary data, and may therefore start with a dash.
 
-    - A number is always an argument.
-    - With `dashes_after=1`, the word after the first argument is the second argument, unless it is one of the long
-      options.
-    - With `rest_after=2`, every word after the second argument is an argument, as with `sudo` or `timeout`.
+    - A negative number is always an argument.
+    - With `dashes_after=1`, the word after the first argument is an argument, unless it is a known long option.
+    - With `rest_after=2`, all words after the second argument are arguments, as with `sudo` or `timeout`.
 
-    Any other unknown option is refused. `--help` after an argument is also refused, because a script would take its
-    exit code 0 for "done".
+    Other unknown options are rejected, as is `--help` after an argument, because a script would mistake its exit code
+    for success.
     """
 
     def __init__(self, *args: Any, dashes_after: int = 0, rest_after: int = 0, **kwargs: Any) -> None:
@@ -85,7 +84,7 @@ class DataCommand(click.Command):
 
 
 class Size(click.ParamType[int]):
-    """A number of bytes, with or without a unit: 500000, 64MiB, 16GiB. The command gets an int."""
+    """A size such as 500000, 64MiB or 16GiB, converted to bytes."""
 
     name = "size"
     _UNITS: ClassVar = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3, "tib": 1024**4}
@@ -96,13 +95,13 @@ class Size(click.ParamType[int]):
         matched = re.fullmatch(r"([0-9]{1,18})\s*([A-Za-z]*)", value.strip())
         if matched is None or matched[2].lower() not in self._UNITS:
             self.fail(
-                f"{value!r} is not a size; write a number of bytes, or a number with KiB, MiB, GiB or TiB", param, ctx
+                f"{value!r} is not a size; use a number of bytes, or a number with KiB, MiB, GiB or TiB", param, ctx
             )
         return int(matched[1]) * self._UNITS[matched[2].lower()]
 
 
 class Number(click.ParamType[float]):
-    """A number within bounds, such as a number of seconds. A bound of None is open."""
+    """A number with optional inclusive bounds."""
 
     name = "number"
     _parse: Callable[[Any], float] = float
@@ -116,7 +115,7 @@ class Number(click.ParamType[float]):
             number = self._parse(value)
         except ValueError:
             self.fail(f"{value!r} is not a valid {self.name}", param, ctx)
-        if self._least is not None and not number >= self._least:  # this also refuses "nan"
+        if self._least is not None and not number >= self._least:  # negated in order to reject NaN
             self.fail(f"{number} is too small; the smallest value is {self._least}", param, ctx)
         if self._most is not None and number > self._most:
             self.fail(f"{number} is too large; the largest value is {self._most}", param, ctx)
@@ -124,7 +123,7 @@ class Number(click.ParamType[float]):
 
 
 class Integer(Number):
-    """A whole number within bounds. Without them, it must fit into 64 bits, as all numbers in a request."""
+    """A bounded integer. By default it must fit in 64 bits, like every integer in a request."""
 
     name = "integer"
     _parse = int
@@ -134,9 +133,9 @@ class Integer(Number):
 
 
 class AbsolutePath(click.Path):
-    """A path. The command gets it as an absolute path, so it stays right if the working directory changes.
+    """A path, made absolute so that it survives a change of working directory.
 
-    With `allow_dash`, the command gets "-" for a standard stream. Otherwise "-" is refused: nobody means such a file.
+    "-" means a standard stream if `allow_dash` is set, and is otherwise rejected as a likely mistake.
     """
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> str:
@@ -152,7 +151,7 @@ class AbsolutePath(click.Path):
 
 
 class Text(click.ParamType[str]):
-    """A text. It must be valid UTF-8, because it is sent and stored as such."""
+    """A string that must be valid UTF-8."""
 
     name = "text"
 
@@ -160,7 +159,7 @@ class Text(click.ParamType[str]):
         try:
             str(value).encode()
         except UnicodeEncodeError:
-            self.fail("this text is not UTF-8", param, ctx)  # it is not repeated, because it may have a secret
+            self.fail("the value is not UTF-8", param, ctx)  # omit the value, which may contain a secret
         return str(value)
 
 
@@ -171,9 +170,10 @@ class NodeName(Text):
 
 
 def refuse_broken_text(command: click.Command) -> click.Command:
-    """Give the type `Text` to all parameters of a command and its subcommands that have no type. Returns the command.
+    """Apply `Text` to every plain string parameter of a command and its subcommands, and return the command.
 
-    The arguments of a `DataCommand` stay as they are, because keys and values may have any bytes."""
+    The arguments of a `DataCommand` are exempt, because keys and values may contain any bytes.
+    """
     for param in command.params:
         if param.type is click.STRING and not (isinstance(command, DataCommand) and isinstance(param, click.Argument)):
             param.type = Text()
@@ -183,7 +183,7 @@ def refuse_broken_text(command: click.Command) -> click.Command:
 
 
 class Connection:
-    """The connection from a command to its cluster."""
+    """A command's connection settings."""
 
     def __init__(self, endpoints: str, timeout_s: float) -> None:
         self.endpoints = endpoints
@@ -196,7 +196,7 @@ class Connection:
             raise click.UsageError(f"--endpoints: {error}") from None
 
     def call(self, use: Callable[[Client], Awaitable[T]]) -> T:
-        """Run `use` with a client on an event loop of its own, and close the client."""
+        """Run `func` with a new client on a new event loop, then close the client."""
 
         async def with_client() -> T:
             async with self.client() as client:
@@ -217,7 +217,7 @@ endpoints_option = click.option(
 
 
 def connection_options(command: F) -> F:
-    """Add --endpoints and --timeout. The command gets them as `connection`."""
+    """Add --endpoints and --timeout, and pass them to the command as `connection`."""
 
     @endpoints_option
     @click.option(
@@ -236,19 +236,17 @@ def connection_options(command: F) -> F:
 
 
 def output_option(command: F) -> F:
-    """Add --output. The command gets it as `output`."""
     return click.option(
         "--output",
         "-o",
         type=click.Choice(["table", "json"]),
         default="table",
         show_default=True,
-        help="Print text for people, or JSON for programs.",
+        help="Print human-readable text or JSON.",
     )(command)
 
 
 def encoding_option(command: F) -> F:
-    """Add --encoding. The command gets it as `encoding`."""
     return click.option(
         "--encoding",
         type=click.Choice(["utf8", "hex", "base64"]),

@@ -1,7 +1,7 @@
-"""Converts bytes to text and back, and prints results for people and programs.
+"""Argument decoding and terminal output.
 
-Every line that a command prints goes through `say`. It escapes the characters that could control a terminal, because
-everybody who may write to the store can choose keys, values and names. Only `write_bytes` prints bytes as they are.
+Keys, values and names are untrusted, because any client with write access can choose them. All output therefore has its
+terminal control characters escaped, except for `write_bytes` and `binary_output`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from msgspec.structs import asdict
 from kvstore.protocol.keys import parse_key, show_key
 from kvstore.protocol.model import Record
 
-# Categories of characters that could control a terminal: control and format characters (Cc, Cf: escape sequences, text
-# that runs backwards) and line ends (Zl, Zp). Cs is a byte that is not UTF-8. The two joiners are allowed, because
-# Persian, Hindi and emoji need them.
+# Unicode categories to escape: control and format characters (Cc, Cf), including escape sequences and bidirectional
+# overrides; line separators (Zl, Zp); and surrogates (Cs), which represent undecodable bytes. The two joiners are
+# exempt, because Persian, Hindi and emoji need them.
 _STEERING = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 _JOINERS = "\u200c\u200d"
 _NOT_ASCII_TEXT = re.compile(r"[^ -~]")
@@ -39,44 +39,45 @@ REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4,
 
 class Report(Protocol):
     def __call__(self, done: int, total: int, what: str = "") -> None:
-        """Show how many are done, and of how many in all (0: not known). `what` names the things, if that has
-        changed."""
+        """Report progress. `total` is 0 if unknown, and `label` overrides the initial label."""
 
 
 class OutputLost(click.ClickException):
-    """The command has done its work, but its output could not be written."""
+    """The command succeeded, but its output could not be written."""
 
     exit_code = 7
 
 
 class _Output:
-    """Standard output. A failed write does not end the command: its exit code must still say what it has done."""
+    """Records a failed write to standard output, so that the command can finish and return an accurate exit code."""
 
     failure: OSError | None = None
 
 
 def is_output_lost() -> bool:
-    """Return whether a write to standard output has failed. A command without an end asks this."""
+    """Return whether a write to standard output has failed, so that a long-running command can stop."""
     return _Output.failure is not None
 
 
 def check_output(*, needs_reader: bool = False, advice: str = "") -> None:
-    """Raise `OutputLost` if a write to standard output has failed since the last call. A reader that has left, as in
-    `kvstore range | head`, only counts with `needs_reader`."""
+    """Raise `OutputLost` if a write to standard output has failed since the last call.
+
+    A broken pipe, as in `kvstore range | head`, is ignored unless `needs_reader` is set.
+    """
     failure, _Output.failure = _Output.failure, None
     if failure is not None and (needs_reader or not isinstance(failure, BrokenPipeError)):
-        raise OutputLost(f"the command has done its work, but cannot write the output: {failure}. {advice}".strip())
+        raise OutputLost(f"the command completed, but cannot write the output: {failure}. {advice}".strip())
 
 
 def binary_output() -> BinaryIO:
-    """Return standard output for a stream of bytes. Its errors are the caller's to handle."""
+    """Return standard output as a binary stream. The caller must handle write errors."""
     return sys.stdout.buffer
 
 
 def to_bytes(text: str, encoding: str) -> bytes:
-    """Return the bytes of an argument. Raises `click.BadParameter`."""
+    """Decode an argument to bytes. Raises `click.BadParameter`."""
     if encoding == "utf8":
-        return text.encode("utf-8", "surrogateescape")  # exactly the bytes of the command line, in every locale
+        return text.encode("utf-8", "surrogateescape")  # recovers the original command-line bytes
     try:
         return bytes.fromhex(text) if encoding == "hex" else base64.b64decode(text, validate=True)
     except (ValueError, binascii.Error) as error:
@@ -84,7 +85,7 @@ def to_bytes(text: str, encoding: str) -> bytes:
 
 
 def to_key(text: str, encoding: str) -> bytes:
-    """Return the key or prefix in an argument, which may be a tuple. Raises `click.BadParameter`."""
+    """Decode a key or prefix argument, which may be a tuple. Raises `click.BadParameter`."""
     try:
         return parse_key(text) if encoding == "utf8" else to_bytes(text, encoding)
     except ValueError as error:
@@ -92,19 +93,18 @@ def to_key(text: str, encoding: str) -> bytes:
 
 
 def key_for_people(key: bytes, encoding: str) -> str:
-    """Return a key as text for a person, which `to_key` reads back."""
+    """Format a key for display, in a form that `to_key` can parse."""
     return show_key(key) if encoding == "utf8" else to_text(key, encoding)[0]
 
 
 def _key_to_text(key: bytes, encoding: str) -> tuple[str, str]:
-    """Do the same as `to_text` for a key. With UTF-8, a tuple is written as for people, and its encoding is "tuple"."""
+    """Convert a key like `to_text`, except that with UTF-8 a tuple keeps its display form and encoding "tuple"."""
     text = key_for_people(key, encoding)
     return (text, "tuple") if text.startswith("(") else to_text(key, encoding)
 
 
 def to_text(data: bytes, encoding: str) -> tuple[str, str]:
-    """Return bytes as text for a program, and the encoding of that text. It is base64 if UTF-8 was asked for and the
-    bytes are not UTF-8."""
+    """Return `(text, encoding)` for machine-readable output, falling back to base64 for invalid UTF-8."""
     if encoding == "hex":
         return data.hex(), "hex"
     if encoding == "utf8":
@@ -116,12 +116,12 @@ def to_text(data: bytes, encoding: str) -> tuple[str, str]:
 
 
 def for_people(data: bytes, encoding: str) -> str:
-    r"""Return bytes as text for a person. Bytes that are not UTF-8 are written as \xff."""
+    r"""Format bytes for display, escaping invalid UTF-8 as \xff."""
     return data.decode("utf-8", "backslashreplace") if encoding == "utf8" else to_text(data, encoding)[0]
 
 
 def shown(text: str, keep: str = "") -> str:
-    r"""Escape the characters that could control a terminal, as \x1b or \n, except the characters in `keep`."""
+    r"""Replace terminal control characters with escapes such as \x1b or \n, except for those in `keep`."""
 
     def escaped(found: re.Match[str]) -> str:
         character = found[0]
@@ -135,29 +135,33 @@ def shown(text: str, keep: str = "") -> str:
 
 
 def say(text: str, *, head: str = "", err: bool = False, keep: str = "") -> None:
-    """Print a line: `head`, which may have colours, and then `text`, which is escaped except for the characters in
-    `keep`. If that fails, `check_output` tells later."""
+    """Print `prefix` verbatim, so that it can be styled, followed by `escape_controls(text, keep)`.
+
+    Write errors are deferred until `check_output`.
+    """
     _print(head + shown(text, keep), err=err)
 
 
 def write_bytes(data: bytes) -> None:
-    """Write bytes to standard output as they are, and nothing else."""
+    """Write raw bytes to standard output, without a trailing newline."""
     _print(data, end=False)
 
 
 def _print(data: str | bytes, *, err: bool = False, end: bool = True) -> None:
     if is_output_lost() and not err:
-        return  # a later line would hide the gap
+        return  # further output would hide that a part is missing
     try:
         click.echo(data, nl=end, err=err, color=False if os.environ.get("NO_COLOR") else None)
     except OSError as error:
-        if not err:  # an error on standard error cannot be reported anywhere
+        if not err:  # there is nowhere to report a failure of standard error
             _Output.failure = error
 
 
 def as_json(data: object, encoding: str = "utf8", field: str = "") -> Any:
-    """Return data for a JSON document. A struct becomes an object. Bytes become text, and the object also says in which
-    encoding: `key` comes with `key_encoding`. `field` is the name that the data has in its struct."""
+    """Convert `data` to JSON-compatible types. `field` is its name in the enclosing struct.
+
+    A struct becomes a dict, in which each bytes field is accompanied by its encoding, as in `key` and `key_encoding`.
+    """
     if isinstance(data, bytes):
         return (_key_to_text if field in _KEY_FIELDS else to_text)(data, encoding)[0]
     if isinstance(data, tuple):
@@ -175,7 +179,7 @@ def as_json(data: object, encoding: str = "utf8", field: str = "") -> Any:
 
 
 def print_json(document: Any, *, on_one_line: bool = False) -> None:
-    """Print a JSON document. Characters that could control a terminal are escaped, so a program reads the same text."""
+    """Print a JSON document, using JSON escapes for terminal control characters."""
 
     def escaped(found: re.Match[str]) -> str:
         character = found[0]
@@ -189,7 +193,7 @@ def print_json(document: Any, *, on_one_line: bool = False) -> None:
 
 
 def print_result(output: str, document: Any, *lines: str) -> None:
-    """Print a result in the form that --output asks for."""
+    """Print `document` if the output format is JSON, and `lines` otherwise."""
     if output == "json":
         print_json(document)
     else:
@@ -198,10 +202,9 @@ def print_result(output: str, document: Any, *lines: str) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print one row a line. If the terminal is too narrow, print one cell a line, so that no address is broken in two.
+    """Print a table, or one cell per line if the terminal is too narrow, so that addresses never wrap.
 
-    The last column is free text. It is not padded, and may be longer than the line. If it is empty and does not fit,
-    it is left out.
+    The last column is free text, which is not padded and may wrap. It is omitted if it is empty and does not fit.
     """
     cells = [[shown(cell) for cell in row] for row in rows]
     widths = [max(map(_columns_of, column)) for column in zip(columns, *cells, strict=True)]
@@ -227,7 +230,7 @@ def _padded(text: str, width: int) -> str:
 
 
 def _columns_of(text: str) -> int:
-    """Return how many columns a text takes on a terminal."""
+    """Return the width of a string in terminal columns."""
     if text.isascii():
         return len(text)
     return sum(
@@ -249,8 +252,7 @@ def print_records(records: Iterable[Record], encoding: str) -> None:
 
 @contextmanager
 def progress(what: str) -> Iterator[Report]:
-    """Show the progress of a long command, as one line on standard error. The line disappears at the end. If standard
-    error is not a terminal, nothing is shown."""
+    """Show a transient progress line on standard error, if it is a terminal."""
 
     def report(done: int, total: int, what: str = what) -> None:
         if sys.stderr.isatty():
