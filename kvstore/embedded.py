@@ -49,25 +49,25 @@ _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
 _NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # Keyed by the real path of the data directory.
-_open_here: dict[str, _Store] = {}
+_open_stores: dict[str, _Store] = {}
 # The id of the process that opened a store, if any. After a fork, this is the parent's.
-_opened_in: list[int] = []
+_opener_pid: list[int] = []
 
 
 class _Store:
     """A node and the clients that share it, all on one event loop."""
 
-    def __init__(self, place: str, quota_bytes: int) -> None:
+    def __init__(self, path: str, quota_bytes: int) -> None:
         self.loop = asyncio.get_running_loop()
-        self.place = place
+        self.path = path
         self.quota_bytes = quota_bytes
         self.clients: set[EmbeddedClient] = set()
-        self.changing = asyncio.Lock()  # held while the node starts or stops
+        self.lifecycle_lock = asyncio.Lock()  # held while the node starts or stops
         self.running: tuple[ServerNode, LoopScheduler] | None = None
-        self.lock_file = 0
+        self.lock_inode = 0
         tell_of_forks(self)
 
-    def why_not_shared(self, quota_bytes: int) -> str:
+    def sharing_conflict(self, quota_bytes: int) -> str:
         """Return why another client cannot share this store, or an empty string if it can."""
         if self.loop.is_closed():
             return (
@@ -76,16 +76,16 @@ class _Store:
             )
         if self.loop is not asyncio.get_running_loop():
             return "it runs on another event loop, or with a blocking client. Use that client, or close it first"
-        if self.running is not None and self.lock_file != _lock_file(self.place):
+        if self.running is not None and self.lock_inode != _lock_inode(self.path):
             return "the directory has been deleted or replaced. Close all its clients, or restart the process"
         if quota_bytes != self.quota_bytes:
             return f"it has quota_bytes={self.quota_bytes}. Pass the same value, or close all its clients first"
         return ""
 
-    async def leave(self, client: EmbeddedClient) -> None:
+    async def release(self, client: EmbeddedClient) -> None:
         """Remove a client, and stop the node if it was the last."""
         self.clients.discard(client)
-        async with self.changing:
+        async with self.lifecycle_lock:
             try:
                 if self.running is not None and not self.clients:
                     node, scheduler = self.running
@@ -95,8 +95,8 @@ class _Store:
                         self.running = None
                         scheduler.close()
             finally:
-                if not self.clients and _open_here.get(self.place) is self:
-                    del _open_here[self.place]
+                if not self.clients and _open_stores.get(self.path) is self:
+                    del _open_stores[self.path]
 
     def _forked(self) -> object:
         """Abandon the store in a forked child, because it still belongs to the parent."""
@@ -106,14 +106,14 @@ class _Store:
             import ctypes  # already loaded by `_start_node`
 
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.running))
-        _open_here.clear()
+        _open_stores.clear()
         return self
 
 
-def _lock_file(place: str) -> int:
+def _lock_inode(path: str) -> int:
     """Return the lock file's inode, or 0 if it is missing. The inode cannot be reused while the store is open."""
     try:
-        return os.stat(f"{place}/LOCK").st_ino
+        return os.stat(f"{path}/LOCK").st_ino
     except OSError:
         return 0
 
@@ -127,17 +127,17 @@ class EmbeddedClient(DualClient):
         self._path = path
         self._quota_bytes = quota_bytes
         self._place = os.path.realpath(path)
-        self._connector_here = EmbeddedConnector()
-        super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._connector_here)
-        self._home: asyncio.AbstractEventLoop | None = None
-        self._end_of_home: AsyncGenerator[None, None] | None = None
+        self._embedded_connector = EmbeddedConnector()
+        super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._embedded_connector)
+        self._owner_loop: asyncio.AbstractEventLoop | None = None
+        self._shutdown_hook: AsyncGenerator[None, None] | None = None
 
     async def start(self) -> None:
         """Open the store. A store that was closed can be opened again.
 
         Raises `StartupError`, for example with the code `data_dir_in_use`, `wal_damaged` or `data_format_newer`.
         """
-        if self._connector_here.node is None:
+        if self._embedded_connector.node is None:
             self._closed = False
             await self._open_store()
         elif self._closed:
@@ -148,64 +148,68 @@ class EmbeddedClient(DualClient):
 
     async def close(self) -> None:
         """Cancel all calls and close the store. Safe to call more than once."""
-        home = self._home
-        if home is not None and home is not asyncio.get_running_loop():
-            if not home.is_running():
-                raise self._not_here()
-            await clean_up(asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), home)))
+        owner_loop = self._owner_loop
+        if owner_loop is not None and owner_loop is not asyncio.get_running_loop():
+            if not owner_loop.is_running():
+                raise self._wrong_loop_error()
+            await clean_up(asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), owner_loop)))
             return
         try:
             await super().close()
         finally:
-            if self._end_of_home is not None:
-                await self._end_of_home.aclose()
+            if self._shutdown_hook is not None:
+                await self._shutdown_hook.aclose()
 
     def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
-        if self._connector_here.node is None and not self._closed:
+        if self._embedded_connector.node is None and not self._closed:
             raise Unavailable(
                 "this store is not open in this process: use `async with kvstore.open_embedded(path) as kv`, or write "
                 "`kv = await kvstore.open_embedded(path)`",
                 code="closed",
             )
-        if self._home is not None and self._home is not loop:
-            raise self._not_here()
+        if self._owner_loop is not None and self._owner_loop is not loop:
+            raise self._wrong_loop_error()
         return super()._enter_loop(loop)
 
-    def _not_here(self) -> RuntimeError:
-        home = "an event loop that has closed" if self._home and self._home.is_closed() else "another event loop"
+    def _wrong_loop_error(self) -> RuntimeError:
+        owner_loop = (
+            "an event loop that has closed"
+            if self._owner_loop and self._owner_loop.is_closed()
+            else "another event loop"
+        )
         return RuntimeError(
-            f"the store in {self._path} was opened on {home}: use and close it on a single loop, or open it with "
+            f"the store in {self._path} was opened on {owner_loop}: use and close it on a single loop, or open it with "
             "`kvstore.open_embedded_sync`, which works from any thread"
         )
 
     def _forked(self) -> object:
         """Abandon the store in a forked child, because it still belongs to the parent."""
-        parents = (self._connector_here, self._end_of_home)
-        self._connector = self._connector_here = EmbeddedConnector()
-        self._home = self._end_of_home = None
-        return super()._forked(), parents
+        inherited = (self._embedded_connector, self._shutdown_hook)
+        self._connector = self._embedded_connector = EmbeddedConnector()
+        self._owner_loop = self._shutdown_hook = None
+        return super()._forked(), inherited
 
     async def _open_store(self) -> None:
         self._check_can_open()
         await dropped_are_closed()
-        store = _open_here.setdefault(self._place, _Store(self._place, self._quota_bytes))
-        if why := store.why_not_shared(self._quota_bytes):
+        store = _open_stores.setdefault(self._place, _Store(self._place, self._quota_bytes))
+        if conflict := store.sharing_conflict(self._quota_bytes):
             raise StartupError(
-                f"this process has already opened the store in {self._place}: {why}", code="data_dir_in_use"
+                f"this process has already opened the store in {self._place}: {conflict}", code="data_dir_in_use"
             )
         store.clients.add(self)
         try:
-            async with store.changing:
+            async with store.lifecycle_lock:
                 if store.running is None:
                     store.running = await self._start_node()
-                    store.lock_file = _lock_file(self._place)
-                self._connector_here.node = store.running[0]
+                    store.lock_inode = _lock_inode(self._place)
+                self._embedded_connector.node = store.running[0]
         except BaseException:
-            await clean_up(store.leave(self))
+            await clean_up(store.release(self))
             raise
-        self._home = store.loop
-        if self._end_of_home is None:  # two tasks may start the client concurrently
-            self._end_of_home = at_end_of_loop(lambda: self._close_store(store))
+        self._owner_loop = store.loop
+        if self._shutdown_hook is None:  # two tasks may start the client concurrently
+            self._shutdown_hook = at_end_of_loop(lambda: self._close_store(store))
 
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
         import ctypes  # noqa: F401  # preload, because importing in a fork handler is unsafe
@@ -220,8 +224,8 @@ class EmbeddedClient(DualClient):
         from kvstore.server.node import ServerOptions
 
         loop = asyncio.get_running_loop()
-        _opened_in[:] = [os.getpid()]
-        chance = SystemRandomSource()
+        _opener_pid[:] = [os.getpid()]
+        rng = SystemRandomSource()
         scheduler = LoopScheduler(loop)
         files = self._make_files()
         is_new = not files.exists(f"{self._path}/META")
@@ -238,7 +242,7 @@ class EmbeddedClient(DualClient):
         )
         log = LibraryLog()
         shares = shares_of(current_limit())
-        node = build_node(options, Environment(SystemClock(), chance, scheduler, _NoNetwork(), files, shares), log)
+        node = build_node(options, Environment(SystemClock(), rng, scheduler, _NoNetwork(), files, shares), log)
         node.on_fatal = lambda error: log.error("the embedded store has failed", code=error.code, message=error.message)
         try:
             await node.start()
@@ -264,7 +268,7 @@ class EmbeddedClient(DualClient):
             raise StartupError(
                 "a store cannot be opened during interpreter shutdown, such as in an `atexit` handler: open it earlier"
             )
-        if _opened_in and _opened_in[0] != os.getpid():
+        if _opener_pid and _opener_pid[0] != os.getpid():
             raise StartupError(
                 "this process was forked from one that had opened an embedded store, and RocksDB does not work after a "
                 "fork: fork before you open a store, or start the process with multiprocessing's `spawn` method"
@@ -280,8 +284,8 @@ class EmbeddedClient(DualClient):
         """Release the store without closing the client, which can then reopen it on any loop."""
         if self._state is not None:
             await self._state.close()
-        self._connector_here.node = self._home = self._end_of_home = None
-        await clean_up(store.leave(self))
+        self._embedded_connector.node = self._owner_loop = self._shutdown_hook = None
+        await clean_up(store.release(self))
 
 
 class _NoListener:
@@ -332,10 +336,12 @@ class EmbeddedConnector:
 class EmbeddedChannel:
     """A `connection.Channel` to an in-process node."""
 
-    def __init__(self, node: ServerNode, events: ConnectionEvents, ended: Callable[[EmbeddedChannel], None]) -> None:
+    def __init__(
+        self, node: ServerNode, events: ConnectionEvents, on_closed: Callable[[EmbeddedChannel], None]
+    ) -> None:
         self._node = node
         self._events = events
-        self._ended = ended
+        self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._receivers = Receivers()
         self._sending = False
@@ -366,7 +372,7 @@ class EmbeddedChannel:
         """Close the channel in the next loop iteration, as a connection would."""
         if not self._closed:
             self._closed = True
-            self._loop.call_soon(self._end, reason)
+            self._loop.call_soon(self._finish_close, reason)
 
     def _reply(self, frame: ServerFrame) -> None:
         # Defer a synchronous response, because the sender does not expect it before `send` returns.
@@ -396,8 +402,8 @@ class EmbeddedChannel:
         if not self._closed:
             self._receivers.deliver(frame)
 
-    def _end(self, reason: str) -> None:
-        self._ended(self)
+    def _finish_close(self, reason: str) -> None:
+        self._on_closed(self)
         self._node.gone(self)
         self._events.on_closed(reason, "")
         self._receivers.lose()
@@ -422,15 +428,15 @@ class LibraryLog:
         self._logger.log(level, "%s%s", event, "".join(f" {name}={value!r}" for name, value in fields.items()))
 
 
-def _directory(path: str | os.PathLike[str]) -> str:
+def _resolve_directory(path: str | os.PathLike[str]) -> str:
     """Return the absolute path. Raises `StartupError` for an address or `:memory:`, unless such a directory exists."""
-    place = absolute_path(path)
-    if _NOT_A_DIRECTORY.fullmatch(os.fsdecode(path)) and not os.path.isdir(place):
+    directory = absolute_path(path)
+    if _NOT_A_DIRECTORY.fullmatch(os.fsdecode(path)) and not os.path.isdir(directory):
         raise StartupError(  # omit the path, which may be a URL containing a secret
             "an embedded store needs the path of a directory, and has no in-memory mode. To connect to a cluster, "
             "use `kvstore.connect` or `kvstore.connect_sync`"
         )
-    return place
+    return directory
 
 
 def open_embedded(
@@ -454,7 +460,7 @@ def open_embedded(
     newer version wrote them. Within a process, clients on the same event loop share the store, and so do all blocking
     clients. It is closed when the last of them closes.
     """
-    return EmbeddedClient(_directory(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
+    return EmbeddedClient(_resolve_directory(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
 
 
 def open_embedded_sync(
@@ -468,7 +474,7 @@ def open_embedded_sync(
 
     The first call opens the store. See `open_embedded` for the arguments and errors.
     """
-    place = _directory(path)  # resolve now, in case the working directory changes before first use
+    directory = _resolve_directory(path)  # resolve now, in case the working directory changes before first use
     return SyncClient(
-        lambda: EmbeddedClient(place, timeout_s=timeout_s, quota_bytes=quota_bytes), os.path.realpath(place)
+        lambda: EmbeddedClient(directory, timeout_s=timeout_s, quota_bytes=quota_bytes), os.path.realpath(directory)
     )

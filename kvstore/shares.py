@@ -29,7 +29,7 @@ ADMINS = -1
 
 # Under contention, a caller gets a quarter of the time. The others are guaranteed a third of their throughput, which a
 # factor of 3 does not achieve, because callers also cause uncharged work such as the gateway's sweep.
-_TIME_PARTS = 4
+_DEBT_FACTOR = 4
 # The debt allowed before throttling. It equals 0.2 s of work, enough for a GC pause and a few large requests.
 BURST_S = 0.8
 # The longest wait. Clients time out after about 5 s, and the delayed request still needs time to run.
@@ -38,14 +38,14 @@ DEBT_S_MAX = 3.0
 # suspended, which is not the caller's fault.
 STEP_S_MAX = 0.1
 # A client that sends requests back to back is seen at least once per interval.
-LOOK_S = 0.01
+THROTTLE_CHECK_S = 0.01
 # Wrongly forgiving a large debt hurts the others more, so they must first be idle for this fraction of the debt above
 # `BURST_S`, which is at most a quarter of a second.
-_SILENCE_PART = 0.1
+_IDLE_FRACTION = 0.1
 # Socket reading time per check interval for a throttled caller, enough for a few thousand keep-alives a second.
-_RECEIVE_S = LOOK_S / 20
+_RECEIVE_BUDGET_S = THROTTLE_CHECK_S / 20
 # Reading a change costs at most this multiple of applying it.
-_READING_FACTOR = 2
+_READ_COST_FACTOR = 2
 # How long a caller's past activity is taken to predict its behaviour.
 _RECENT_S = 10.0
 # A cluster has at most 1,000 access keys, with two accounts each. Only anonymous clients' addresses can exceed this.
@@ -61,17 +61,17 @@ class Usage:
         self._held: dict[Caller, int] = {}
         self.total = 0
 
-    def allows(self, limit: int, caller: Caller, more: int = 1) -> bool:
+    def allows(self, limit: int, caller: Caller, amount: int = 1) -> bool:
         """Return whether the caller may take another `amount` from a pool of size `limit`."""
         if caller == ADMINS:
-            return self.total + more <= limit
-        left_free = limit * 7 // 8 - self.total - more
-        return self._held.get(caller, 0) + more <= left_free + 1  # round in the caller's favour
+            return self.total + amount <= limit
+        left_free = limit * 7 // 8 - self.total - amount
+        return self._held.get(caller, 0) + amount <= left_free + 1  # round in the caller's favour
 
-    def add(self, caller: Caller, more: int = 1) -> None:
+    def add(self, caller: Caller, amount: int = 1) -> None:
         """Record that the caller has acquired `amount`, or released it if negative."""
-        self.total += more
-        if held := self._held.get(caller, 0) + more:
+        self.total += amount
+        if held := self._held.get(caller, 0) + amount:
             self._held[caller] = held
         else:
             self._held.pop(caller, None)
@@ -81,17 +81,17 @@ class Usage:
         return max(self._held, key=self._held.__getitem__)
 
     def copy(self) -> Usage:
-        made = Usage()
-        made._held, made.total = dict(self._held), self.total
-        return made
+        clone = Usage()
+        clone._held, clone.total = dict(self._held), self.total
+        return clone
 
 
-class _OfCaller(Protocol):
+class _HasCaller(Protocol):
     @property
     def caller(self) -> Caller: ...
 
 
-_Item = TypeVar("_Item", bound=_OfCaller)
+_Item = TypeVar("_Item", bound=_HasCaller)
 
 
 class FairQueue(Generic[_Item]):
@@ -134,7 +134,7 @@ class FairQueue(Generic[_Item]):
         self._count = 0
 
 
-def keep_alives_of(account: int) -> int:
+def keep_alive_account(account: int) -> int:
     """Return a key's separate account for keep-alives, which are not throttled along with its other requests."""
     return 2 * ADMINS - account
 
@@ -184,33 +184,35 @@ class TimeShares:
         self.accounts: dict[Caller, Account] = {}
         self.waiting: dict[Caller, Account] = {}
         """The callers that are currently throttled."""
-        self.under_way: Counter[Caller] = Counter()
+        self.in_flight: Counter[Caller] = Counter()
         """Callers with requests awaiting the disk or other nodes, which count as active. Contains no zero counts."""
 
-    def charge_step(self, caller: Caller, began: float) -> float:
+    def charge_step(self, caller: Caller, started_at: float) -> float:
         """Charge the time since `started_at`, during which the loop ran nothing else. Returns the current time."""
         now = self.now()
-        self.charge(caller, now - began if now - began < STEP_S_MAX else STEP_S_MAX, now)
+        self.charge(caller, now - started_at if now - started_at < STEP_S_MAX else STEP_S_MAX, now)
         return now
 
     def charge(self, caller: Caller, seconds: float, now: float) -> None:
         """Charge completed work, which may throttle the caller. Never invokes callbacks."""
         if caller == ADMINS:
             return
-        account = self.accounts.get(caller) or self._open(caller)
+        account = self.accounts.get(caller) or self._create_account(caller)
         account.used_s += seconds
         account.seen_at = now
-        paid_at = account.paid_at = (account.paid_at if account.paid_at > now else now) + seconds * _TIME_PARTS
+        paid_at = account.paid_at = (account.paid_at if account.paid_at > now else now) + seconds * _DEBT_FACTOR
         if paid_at <= now + BURST_S:
             return
         account.paid_at = min(paid_at, now + DEBT_S_MAX)
-        if seconds * _TIME_PARTS > BURST_S:
+        if seconds * _DEBT_FACTOR > BURST_S:
             account.costly_until = now + _RECENT_S
         if caller in self.waiting:
             return
-        if self._is_needed(account, now - _RECENT_S, now):
-            self.waiting[caller], account.receive_s = account, _RECEIVE_S
-            self._call_later(LOOK_S, self._look, caller, now, account.used_s, 0.0, account.paid_at - now)
+        if self._is_contended(account, now - _RECENT_S, now):
+            self.waiting[caller], account.receive_s = account, _RECEIVE_BUDGET_S
+            self._call_later(
+                THROTTLE_CHECK_S, self._check_throttled, caller, now, account.used_s, 0.0, account.paid_at - now
+            )
         else:
             account.paid_at = now
 
@@ -227,14 +229,14 @@ class TimeShares:
         This lets a continuous backup keep up with all writers combined.
         """
         if (account := self.accounts.get(caller)) is not None:
-            account.paid_at -= (self._entries_s - account.settled_s) * _READING_FACTOR * _TIME_PARTS
+            account.paid_at -= (self._entries_s - account.settled_s) * _READ_COST_FACTOR * _DEBT_FACTOR
             account.settled_s = self._entries_s
 
-    def waits(self, caller: Caller, go_on: Callable[[], object]) -> bool:
+    def must_wait(self, caller: Caller, resume: Callable[[], object]) -> bool:
         """Return whether the caller is throttled. If so, `resume` is called later and must check again."""
         account = self.waiting.get(caller)
         if account is not None:
-            account.waiters[go_on] = None
+            account.waiters[resume] = None
         return account is not None
 
     def may_receive(self, caller: Caller) -> bool:
@@ -245,19 +247,19 @@ class TimeShares:
         account = self.waiting.get(caller)
         return account is None or account.receive_s > 0
 
-    def waits_to_receive(self, caller: Caller, go_on: Callable[[], object]) -> bool:
+    def must_wait_to_receive(self, caller: Caller, resume: Callable[[], object]) -> bool:
         """Return whether `may_receive` is false. If so, `resume` is called later and must check again."""
         if self.may_receive(caller):
             return False
-        self.waiting[caller].receivers[go_on] = None
+        self.waiting[caller].receivers[resume] = None
         return True
 
-    def charge_receiving(self, caller: Caller, began: float) -> None:
+    def charge_receiving(self, caller: Caller, started_at: float) -> None:
         """Charge a socket read like `charge_step`, and deduct it from the receive budget."""
         account = self.waiting.get(caller)
-        now = self.charge_step(caller, began)
+        now = self.charge_step(caller, started_at)
         if account is not None:
-            account.receive_s -= now - began
+            account.receive_s -= now - started_at
 
     def is_at_limit(self, caller: Caller) -> bool:
         """Return whether the debt is near its cap. Work in progress should then pause too, or it would go uncharged."""
@@ -272,20 +274,20 @@ class TimeShares:
         account = self.accounts.get(caller)
         return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
 
-    def _is_needed(self, account: Account, since: float, now: float) -> bool:
+    def _is_contended(self, account: Account, since: float, now: float) -> bool:
         """Return whether a caller with less than half of this account's debt was active after `since`.
 
         Keep-alive accounts are ignored, because a key would otherwise wait for its own keep-alives. Those of other keys
         still count as activity, since receiving them is charged to the key itself.
         """
-        paid_at_most = (now + account.paid_at) / 2
+        threshold = (now + account.paid_at) / 2
         return any(
-            other.paid_at < paid_at_most and (other.seen_at > since or caller in self.under_way)
+            other.paid_at < threshold and (other.seen_at > since or caller in self.in_flight)
             for caller, other in self.accounts.items()
-            if type(caller) is not int or caller > keep_alives_of(0)
+            if type(caller) is not int or caller > keep_alive_account(0)
         )
 
-    def _look(self, caller: Caller, since: float, used_s: float, silent_s: float, debt_s: float) -> None:
+    def _check_throttled(self, caller: Caller, since: float, used_s: float, idle_s: float, debt_s: float) -> None:
         """Release a throttled caller, or schedule another check.
 
         `since`, `used_s` and `idle_s` (how long the others had been idle) are from the previous check. `debt_s` is the
@@ -294,27 +296,29 @@ class TimeShares:
         account, now = self.waiting[caller], self.now()
         account.waited_s += now - since
         # While the caller's earlier work is still running, the others may be blocked by it rather than idle.
-        is_silent = (account.used_s - used_s) * _TIME_PARTS < LOOK_S and not self._is_needed(account, since, now)
-        silent_s, debt_s = silent_s + LOOK_S if is_silent else 0.0, max(debt_s, account.paid_at - now)
-        if is_silent and silent_s > (debt_s - BURST_S) * _SILENCE_PART:
+        others_idle = (account.used_s - used_s) * _DEBT_FACTOR < THROTTLE_CHECK_S and not self._is_contended(
+            account, since, now
+        )
+        idle_s, debt_s = idle_s + THROTTLE_CHECK_S if others_idle else 0.0, max(debt_s, account.paid_at - now)
+        if others_idle and idle_s > (debt_s - BURST_S) * _IDLE_FRACTION:
             account.paid_at = now
         receivers = account.receivers
         if account.paid_at > now:
-            self._call_later(LOOK_S, self._look, caller, now, account.used_s, silent_s, debt_s)
-            account.receive_s = min(account.receive_s + _RECEIVE_S, _RECEIVE_S)
+            self._call_later(THROTTLE_CHECK_S, self._check_throttled, caller, now, account.used_s, idle_s, debt_s)
+            account.receive_s = min(account.receive_s + _RECEIVE_BUDGET_S, _RECEIVE_BUDGET_S)
             while receivers and account.receive_s > 0:
-                go_on = next(iter(receivers))
-                del receivers[go_on]
-                go_on()
+                resume = next(iter(receivers))
+                del receivers[resume]
+                resume()
         else:
             del self.waiting[caller]
             waiters, account.waiters, account.receivers = account.waiters | receivers, {}, {}
-            for go_on in waiters:
-                go_on()
+            for resume in waiters:
+                resume()
 
-    def _open(self, caller: Caller) -> Account:
+    def _create_account(self, caller: Caller) -> Account:
         if len(self.accounts) >= _ACCOUNTS_MAX:
-            for old in sorted(self.accounts, key=lambda one: self.accounts[one].seen_at)[: _ACCOUNTS_MAX // 2]:
+            for old in sorted(self.accounts, key=lambda key: self.accounts[key].seen_at)[: _ACCOUNTS_MAX // 2]:
                 if old not in self.waiting:
                     del self.accounts[old]
         account = self.accounts[caller] = Account(settled_s=self._entries_s)

@@ -35,13 +35,13 @@ WORK_US_MAX = 1_500_000
 # A job pauses after this much work. Even if the estimate is ten times too low, the loop is blocked for only 50 ms.
 SLICE_US = 5_000
 # The limit for a step that cannot pause, such as a single library call.
-AT_ONCE_US_MAX = 50_000
+ATOMIC_US_MAX = 50_000
 # `Work` checks the limit and the slice only this often, so `spend` is usually one addition and one comparison.
-_LOOK_US = 500
+_CHECK_INTERVAL_US = 500
 # `paced` and `Work.each` charge for long collections in batches of at most this size.
-_ITEMS_AT_ONCE = 256
+_BATCH_ITEMS_MAX = 256
 # Sorting this many items takes about 5 ms.
-_SORTED_AT_ONCE = 8192
+_SORT_RUN_ITEMS = 8192
 _NO_LIMIT = 1 << 62
 
 
@@ -57,17 +57,17 @@ class Work:
     The requests share one timestamp, and `clock_reads` counts how often they have read it.
     """
 
-    __slots__ = ("_end_us", "_next_check_us", "_paced_us", "done_us", "clock_reads")
+    __slots__ = ("_end_us", "_next_check_us", "_paced_us", "clock_reads", "done_us")
 
     def __init__(self) -> None:
-        self.done_us = self._paced_us = self._look_at_us = self.times_told = 0
+        self.done_us = self._paced_us = self._next_check_us = self.clock_reads = 0
         self._end_us = _NO_LIMIT
 
     def allow(self, limit_us: int) -> None:
         """Set the work limit for the next request."""
         end_us = self._end_us = self.done_us + limit_us
-        if end_us < self._look_at_us:
-            self._look_at_us = end_us
+        if end_us < self._next_check_us:
+            self._next_check_us = end_us
 
     @property
     def has_limit(self) -> bool:
@@ -76,25 +76,25 @@ class Work:
     def spend(self, cost_us: int) -> None:
         """Count work. May pause. Raises `TooMuchWork`."""
         done_us = self.done_us = self.done_us + cost_us
-        if done_us > self._look_at_us:
+        if done_us > self._next_check_us:
             if done_us > self._end_us:
                 self.done_us = self._end_us  # costs are often charged in advance, and this work will not run
                 pace(self.done_us - self._paced_us)
                 self._paced_us = self.done_us
                 raise TooMuchWork
-            self._look_at_us = min(done_us + _LOOK_US, self._end_us)
+            self._next_check_us = min(done_us + _CHECK_INTERVAL_US, self._end_us)
             pace(done_us - self._paced_us)
             self._paced_us = done_us
 
-    def spend_at_once(self, cost_us: int) -> None:
+    def spend_atomic(self, cost_us: int) -> None:
         """Count a step that cannot pause. Raises `TooMuchWork` if the total or the step alone exceeds its limit."""
-        if cost_us > AT_ONCE_US_MAX and self.has_limit:
+        if cost_us > ATOMIC_US_MAX and self.has_limit:
             raise TooMuchWork
         self.spend(cost_us)
 
     def each(self, items: Collection[T], cost_us: int) -> Iterable[T]:
         """Iterate over `items`, charging `cost_us` for each. May pause or raise `TooMuchWork`."""
-        return _counted(items, cost_us, self.spend)
+        return _iter_charged(items, cost_us, self.spend)
 
     def sorted(self, items: Iterable[T], key: Callable[[T], Any] | None = None, reverse: bool = False) -> list[T]:
         """Sort like the built-in `sorted`. May pause or raise `TooMuchWork`."""
@@ -104,7 +104,7 @@ class Work:
 def pace(cost_us: int) -> None:
     """Count work towards the current slice, and pause if it is exhausted. Does nothing outside a job."""
     current = getcurrent()
-    if type(current) is _Stack:
+    if type(current) is _JobGreenlet:
         current.used_us += cost_us
         if current.used_us >= SLICE_US:
             current.pause()
@@ -113,12 +113,12 @@ def pace(cost_us: int) -> None:
 def pause() -> bool:
     """End the current job's slice. Returns False immediately if called outside a job."""
     pace(SLICE_US)
-    return type(getcurrent()) is _Stack
+    return type(getcurrent()) is _JobGreenlet
 
 
 def paced(items: Collection[T], cost_us: int) -> Iterable[T]:
     """Iterate over `items`, counting `cost_us` for each. May pause."""
-    return _counted(items, cost_us, pace)
+    return _iter_charged(items, cost_us, pace)
 
 
 def paced_sorted(items: Iterable[T], key: Callable[[T], Any] | None = None, reverse: bool = False) -> list[T]:
@@ -126,30 +126,32 @@ def paced_sorted(items: Iterable[T], key: Callable[[T], Any] | None = None, reve
     return _sorted(list(items), key, reverse, pace)
 
 
-def _counted(items: Collection[T], cost_us: int, count: Callable[[int], None]) -> Iterable[T]:
-    if len(items) * cost_us <= _LOOK_US:
-        count(len(items) * cost_us)
+def _iter_charged(items: Collection[T], cost_us: int, charge: Callable[[int], None]) -> Iterable[T]:
+    if len(items) * cost_us <= _CHECK_INTERVAL_US:
+        charge(len(items) * cost_us)
         return items
-    return chain.from_iterable(_parts(iter(items), cost_us, count))
+    return chain.from_iterable(_charged_batches(iter(items), cost_us, charge))
 
 
-def _parts(items: Iterator[T], cost_us: int, count: Callable[[int], None]) -> Iterator[list[T]]:
-    size = max(1, min(_ITEMS_AT_ONCE, _LOOK_US // cost_us))
-    while part := list(islice(items, size)):
-        count(len(part) * cost_us)
-        yield part
+def _charged_batches(items: Iterator[T], cost_us: int, charge: Callable[[int], None]) -> Iterator[list[T]]:
+    size = max(1, min(_BATCH_ITEMS_MAX, _CHECK_INTERVAL_US // cost_us))
+    while batch := list(islice(items, size)):
+        charge(len(batch) * cost_us)
+        yield batch
 
 
-def _sorted(items: list[Any], key: Callable[[Any], Any] | None, reverse: bool, count: Callable[[int], None]) -> list[T]:
-    if len(items) <= _SORTED_AT_ONCE:
-        count(len(items) // 2)
+def _sorted(
+    items: list[Any], key: Callable[[Any], Any] | None, reverse: bool, charge: Callable[[int], None]
+) -> list[T]:
+    if len(items) <= _SORT_RUN_ITEMS:
+        charge(len(items) // 2)
         return sorted(items, key=key, reverse=reverse)
     runs = []
-    for at in range(0, len(items), _SORTED_AT_ONCE):
-        run = items[at : at + _SORTED_AT_ONCE]
-        count(len(run) // 2)
+    for start in range(0, len(items), _SORT_RUN_ITEMS):
+        run = items[start : start + _SORT_RUN_ITEMS]
+        charge(len(run) // 2)
         runs.append(sorted(run, key=key, reverse=reverse))
-    return list(chain.from_iterable(_parts(iter(merge(*runs, key=key, reverse=reverse)), 2, count)))
+    return list(chain.from_iterable(_charged_batches(iter(merge(*runs, key=key, reverse=reverse)), 2, charge)))
 
 
 # --- slices -----------------------------------------------------------------------------------------------------------
@@ -157,7 +159,7 @@ def _sorted(items: list[Any], key: Callable[[Any], Any] | None, reverse: bool, c
 _PAUSED = object()
 
 
-class _Stack(greenlet):  # type: ignore[misc]  # greenlet has no type stubs
+class _JobGreenlet(greenlet):  # type: ignore[misc]  # greenlet has no type stubs
     """A greenlet that is reused across jobs, because creating one costs more than a short job."""
 
     used_us = 0
@@ -180,15 +182,15 @@ class Slices:
     __slots__ = ("_greenlet", "is_paused")
 
     def __init__(self) -> None:
-        self._stack: _Stack | None = None
+        self._greenlet: _JobGreenlet | None = None
         self.is_paused = False
 
     def start(self, job: Callable[[], Any]) -> Any:
         """Run a job's first slice, propagating any exception. Returns its result, unless `is_paused` is now true."""
         assert not self.is_paused, "the previous job has not finished"
-        if self._stack is None or self._stack.dead:  # an exception kills the greenlet
-            self._stack = _Stack(_run_jobs)
-            self._stack.switch()
+        if self._greenlet is None or self._greenlet.dead:  # an exception kills the greenlet
+            self._greenlet = _JobGreenlet(_run_jobs)
+            self._greenlet.switch()
         return self._run(job)
 
     def resume(self) -> Any:
@@ -198,15 +200,15 @@ class Slices:
 
     def cancel(self) -> None:
         """Cancel the paused job, if there is one. Its `finally` blocks run."""
-        if self.is_paused and self._stack is not None:
+        if self.is_paused and self._greenlet is not None:
             self.is_paused = False
-            self._stack.parent = getcurrent()
-            self._stack.throw()
+            self._greenlet.parent = getcurrent()
+            self._greenlet.throw()
 
     def _run(self, job: Callable[[], Any] | None) -> Any:
-        stack = self._stack
-        assert stack is not None
-        stack.used_us, stack.parent, self.is_paused = 0, getcurrent(), False
-        self.is_paused = stack.switch(job) is _PAUSED
-        result, stack.result = stack.result, None
+        runner = self._greenlet
+        assert runner is not None
+        runner.used_us, runner.parent, self.is_paused = 0, getcurrent(), False
+        self.is_paused = runner.switch(job) is _PAUSED
+        result, runner.result = runner.result, None
         return result

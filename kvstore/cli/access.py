@@ -25,11 +25,11 @@ from kvstore.cli.shared.options import (
 from kvstore.cli.shared.text import (
     as_json,
     check_output,
-    key_for_people,
+    echo,
+    format_key,
     print_json,
     print_result,
     print_table,
-    say,
     to_key,
 )
 from kvstore.client.client import Client
@@ -196,7 +196,7 @@ async def _confirm_secret(
             async with kvstore.connect(url, timeout_s=connection.timeout_s) as client:
                 await client.status()
         except KvError:
-            say(f"if the secret becomes valid later, this is its URL: {cluster.url(credentials)}", err=True)
+            echo(f"if the secret becomes valid later, this is its URL: {cluster.url(credentials)}", err=True)
         else:
             return
         raise
@@ -328,7 +328,7 @@ def list_(encoding: str, output: str, connection: Connection) -> None:
         print_json([as_json(key, encoding) for key in keys])
         return
     if not keys:
-        say("there are no access keys: every client has full access")
+        echo("there are no access keys: every client has full access")
         return
     print_table(("name", "may read", "may write", "secrets"), [_key_row(key, encoding) for key in keys])
 
@@ -337,7 +337,7 @@ def _key_row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     def format_prefixes(prefixes: tuple[bytes, ...]) -> str:
         if key.admin or b"" in prefixes:
             return "everything"
-        return " ".join(key_for_people(prefix, encoding) for prefix in prefixes) or "nothing"
+        return " ".join(format_key(prefix, encoding) for prefix in prefixes) or "nothing"
 
     ends_ms = max((secret.until_ms for secret in key.secrets), default=0)
     ends = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(ends_ms / 1000))}"

@@ -29,7 +29,7 @@ from kvstore.backup.take import back_up_to_file, back_up_to_stream, run_and_repo
 from kvstore.cli.nodes.commands import parse_peers, token_option
 from kvstore.cli.shared.logs import server_log
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.shared.text import as_json, binary_output, print_json, print_result, print_table, progress, say
+from kvstore.cli.shared.text import as_json, binary_output, echo, print_json, print_result, print_table, progress
 from kvstore.client.admin.verify import ReplicaDigest
 from kvstore.client.admin.verify import verify as compare
 from kvstore.client.client import Client
@@ -195,7 +195,7 @@ def backup(
     if print_write_key:
         with _handle_os_errors(f"read {file}"):
             key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
-        say(f"{key.recipient}:{key.secret}")
+        echo(f"{key.recipient}:{key.secret}")
     elif check:
         private = None if identity is None else Identity(identity)
         _check(file, private, () if allow_unauthenticated else private.write_keys if private else keys, output)
@@ -295,7 +295,7 @@ def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, c
     document = {"file": file, **asdict(result), "digest": digest}
     del document["checksum"]  # only a follower needs it
     if is_stream:
-        say(json.dumps(document) if output == "json" else text, err=True)
+        echo(json.dumps(document) if output == "json" else text, err=True)
     else:
         print_result(output, document, text)
 
@@ -307,7 +307,7 @@ def _handle_os_errors(action: str, advice: str = "") -> Iterator[None]:
         yield
     except BaseException as error:
         for note in getattr(error, "__notes__", ()):
-            say(note, err=True)
+            echo(note, err=True)
         if isinstance(error, OSError):
             raise click.ClickException(f"cannot {action}: {error}" + (advice and f". {advice}")) from error
         raise
@@ -428,7 +428,7 @@ def restore(
         if file != "-":
             check_private(file)
     except StartupError as error:  # only warn, because restores are urgent
-        say(f"warning: {error.message}", err=True)
+        echo(f"warning: {error.message}", err=True)
     with (
         _handle_os_errors(f"restore {file} to {data_dir}"),
         _handle_missing_key(),
@@ -449,33 +449,33 @@ def restore(
             lambda records: report(records, 0), trusted,
         )  # fmt: skip
     if not trusted:
-        say(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
+        echo(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCK_SKEW_S_MAX:
-        say(
+        echo(
             f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
             "it catches up",
             err=True,
         )
     if restored.access_keys:
-        say(
+        echo(
             f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. Repeat any `kvstore "
             "access remove` or `kvstore certs revoke` that you ran after the backup ended",
             err=True,
         )
     for key, change in restored.changed_keys.items():
-        say(f"{key}: {change} later, and the restore keeps that change", err=True)
+        echo(f"{key}: {change} later, and the restore keeps that change", err=True)
     if restored.changed_keys:
-        say("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
+        echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
-        say(
+        echo(
             "warning: these access keys were created or extended after the restore point, and those changes were not "
             f"restored: {', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
             err=True,
         )
     if restored.lacks_admin:
         rescue = "kvstore access rescue --data-dir DIR"
-        say(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
+        echo(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,
@@ -501,7 +501,7 @@ def restore(
         document |= {"backup_end": end, "label": reader.manifest.label, "warnings": source.warnings}
         text += f". The backup ends at {end}"
         for warning in source.warnings:
-            say(f"warning: {warning}", err=True)
+            echo(f"warning: {warning}", err=True)
     if len(members) > 1:
         text += ". Next, restore the same state on the other nodes, and then start all of them with `kvstore serve`"
     print_result(output, document, text)
@@ -558,9 +558,9 @@ def verify(output: str, connection: Connection) -> int:
             ("node", "address", "records", "digest", "note"), [_replica_row(replica) for replica in result.replicas]
         )
         summary = "all replicas are the same" if result.agree else "not all replicas are known to be the same"
-        say(f"{summary} at revision {result.revision}")
+        echo(f"{summary} at revision {result.revision}")
         if result.undecided:
-            say("the replicas are evenly split, so the damaged ones cannot be identified")
+            echo("the replicas are evenly split, so the damaged ones cannot be identified")
     if result.agree:
         return 0
     return DIFFERS if any(replica.differs for replica in result.replicas) else NOT_COMPARED
@@ -677,15 +677,15 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
         warning = (
             f"{name} will become the only member of a new cluster. Acknowledged writes that it lacks will be lost."
         )
-        say("", head=click.style(warning, fg="red", bold=True), err=True)
-        say(f"To continue, type the name of the node, {name}:", err=True)
+        echo("", prefix=click.style(warning, fg="red", bold=True), err=True)
+        echo(f"To continue, type the name of the node, {name}:", err=True)
         if sys.stdin.buffer.readline().strip() != os.fsencode(name):
             raise Refused("not confirmed, so nothing was changed; in a script, pass --yes")
     with _handle_os_errors(f"recover {data_dir}"), progress("recovering"):
         recovered = offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, data_dir, name)
 
     def report_entry(index: int, is_skipped: bool) -> None:
-        say(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
+        echo(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
 
     if replay or skipped:
         with _handle_os_errors(f"replay the log of {data_dir}"):
@@ -693,8 +693,8 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     if output == "json":
         print_json(as_json(recovered))
         return
-    say(f"{name} is the only member of the new cluster {recovered.cluster_id}")
-    say(
+    echo(f"{name} is the only member of the new cluster {recovered.cluster_id}")
+    echo(
         f"removed members: {', '.join(recovered.lost_members) or 'none'}; start the node, then add new ones with "
         "`kvstore join`"
     )

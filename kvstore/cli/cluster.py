@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from kvstore.cli.shared.options import Connection, NodeName, connection_options, output_option
-from kvstore.cli.shared.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
+from kvstore.cli.shared.text import UNAVAILABLE, as_json, echo, print_json, print_result, print_table, progress
 from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_quorum
 from kvstore.client.client import Client
 from kvstore.protocol import alarms
@@ -68,7 +68,7 @@ def status(digest: bool, output: str, connection: Connection) -> int:
             STATUS_COLUMNS, [_status_row(member, response, _member_problems(nodes)) for member, response in nodes]
         )
     if reason:
-        say(f"the cluster is unavailable: {reason}", err=True)
+        echo(f"the cluster is unavailable: {reason}", err=True)
     return UNAVAILABLE if reason else 0
 
 

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 import click
 
 from kvstore.cli.shared.options import AbsolutePath, endpoints_option
-from kvstore.cli.shared.text import say
+from kvstore.cli.shared.text import echo
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import is_loopback, split_address
@@ -63,13 +63,13 @@ def console(
     The console is a read-only view of nodes, alarms, events, records, sizes and slow requests. Each visitor signs in
     with an access key and gets that key's permissions. An access key in --endpoints is ignored.
     """
-    from kvstore.console.app import serving  # slow to import, and `kvstore --help` does not need it
+    from kvstore.console.app import serve_console  # slow to import, and `kvstore --help` does not need it
     from kvstore.console.sessions import Sessions
 
     try:
         cluster = parse_cluster(endpoints)
         is_private = is_loopback(split_address(listen, port_min=0)[0]) and not hosts
-        sessions = Sessions(cluster, shares_certificate=share_certificate, insecure=insecure)
+        sessions = Sessions(cluster, share_certificate=share_certificate, insecure=insecure)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if share_certificate and not (is_private and cluster.certificate):
@@ -81,7 +81,7 @@ def console(
     if any(":" in host or "/" in host for host in hosts):
         raise click.UsageError("--allow-host takes only a name, such as ops.example, without a scheme or port")
     raise_limit()
-    asyncio.run(_serve(serving(sessions, listen, hosts=hosts, certificate=certificate or "", key=key or "")))
+    asyncio.run(_serve(serve_console(sessions, listen, hosts=hosts, certificate=certificate or "", key=key or "")))
 
 
 async def _serve(console: AbstractAsyncContextManager[str]) -> None:
@@ -89,7 +89,7 @@ async def _serve(console: AbstractAsyncContextManager[str]) -> None:
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, shutdown.set)
     async with console as url:
-        say(f"Open the console: {url}")
+        echo(f"Open the console: {url}")
         await shutdown.wait()
 
 

@@ -17,7 +17,7 @@ from typing import NoReturn
 import click
 
 from kvstore.cli.shared import GC_THRESHOLDS
-from kvstore.cli.shared.options import refuse_broken_text
+from kvstore.cli.shared.options import require_utf8
 from kvstore.cli.shared.text import (
     INTERNAL,
     INTERRUPTED,
@@ -27,7 +27,7 @@ from kvstore.cli.shared.text import (
     UNAVAILABLE,
     OutputLost,
     check_output,
-    say,
+    echo,
 )
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
@@ -99,7 +99,7 @@ class LazyGroup(click.Group):
                     commands: tuple[click.Command, ...] = importlib.import_module(f"kvstore.cli.{module}").COMMANDS
                 except ModuleNotFoundError as error:
                     return _placeholder_command(cmd_name, error)
-                return refuse_broken_text(next(command for command in commands if command.name == cmd_name))
+                return require_utf8(next(command for command in commands if command.name == cmd_name))
         return None
 
 
@@ -124,7 +124,7 @@ def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.
 
 def _show_version(context: click.Context, _option: click.Parameter, value: bool) -> None:
     if value and not context.resilient_parsing:
-        say(f"kvstore {version() or '(run from its source, not installed)'}")
+        echo(f"kvstore {version() or '(run from its source, not installed)'}")
         context.exit()
 
 
@@ -170,17 +170,17 @@ def exit_code(error: KvError) -> int:
 def show_error(error: KvError) -> None:
     """Print an error, its code and any advice to standard error."""
     location = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
-    say(f" [{error.code}]{location}: {error.message}", head=click.style("error", fg="red", bold=True), err=True)
+    echo(f" [{error.code}]{location}: {error.message}", prefix=click.style("error", fg="red", bold=True), err=True)
     advice = _ADVICE_BY_CODE.get(error.code, _ADVICE_BY_CLASS.get(type(error)))
     if advice:
-        say(advice, err=True)
+        echo(advice, err=True)
 
 
 def _show_click_error(error: click.ClickException) -> None:
     """Print a click error, escaped because it may contain user input."""
     text = io.StringIO()
     error.show(text)
-    say(text.getvalue().rstrip("\n"), err=True, keep="\n")
+    echo(text.getvalue().rstrip("\n"), err=True, keep="\n")
 
 
 def run(arguments: list[str] | None = None) -> int:

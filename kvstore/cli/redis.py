@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from kvstore.cli.redis_import import import_
 from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
-from kvstore.cli.shared.text import say
+from kvstore.cli.shared.text import echo
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
@@ -77,30 +77,30 @@ def redis(
             code="address_not_loopback",
         )
     raise_limit()
-    encrypt = None
+    wrap_tls = None
     if certificate is not None:
         # A gateway is stateless, so TLS handshakes can use the descriptors that a node reserves for state files.
         handshakes_max = shares_of(current_limit()).state_files
-        encrypt = partial(accept_tls, certificate=certificate, key=key or "", handshakes_max=handshakes_max)
-    make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
+        wrap_tls = partial(accept_tls, certificate=certificate, key=key or "", handshakes_max=handshakes_max)
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with suppress(ModuleNotFoundError):  # uvloop is not available on every platform
-        make_loop = import_module("uvloop").new_event_loop
-    with asyncio.Runner(loop_factory=make_loop) as runner:
-        runner.run(_serve(gateway, listen, http_listen, encrypt))
+        loop_factory = import_module("uvloop").new_event_loop
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(_serve(gateway, listen, http_listen, wrap_tls))
 
 
 async def _serve(
     gateway: Gateway,
     listen: str,
     http_listen: str | None,
-    encrypt: Callable[..., Callable[[], asyncio.Protocol]] | None,
+    wrap_tls: Callable[..., Callable[[], asyncio.Protocol]] | None,
 ) -> None:
     loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
+    shutdown = asyncio.Event()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, shutdown.set)
     try:
-        await gateway.start(listen, encrypt)
+        await gateway.start(listen, wrap_tls)
     except OSError as error:
         raise cannot_listen(listen, error) from None
     try:
@@ -109,8 +109,8 @@ async def _serve(
                 await gateway.serve_probes(http_listen)
             except OSError as error:
                 raise cannot_listen(http_listen, error) from None
-        say(f"Redis clients can connect to {gateway.address}")
-        await ended.wait()
+        echo(f"Redis clients can connect to {gateway.address}")
+        await shutdown.wait()
     finally:
         await gateway.stop()
 

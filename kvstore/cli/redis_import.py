@@ -13,15 +13,15 @@ import click
 from msgspec import Struct
 
 from kvstore.cli.shared.options import BYTES, REDIS_ADDRESS, output_option
-from kvstore.cli.shared.text import as_json, for_people, print_json, print_table, progress, say
+from kvstore.cli.shared.text import as_json, echo, format_bytes, print_json, print_table, progress
 from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:
     from kvstore.redis.importer.transfer import Server, Transfer
 
 # URLs that contain a password must be passed in these environment variables.
-_SOURCE, _TARGET = "REDIS_URL", "KVSTORE_REDIS_URL"
-_INCOMPLETE = 1
+_SOURCE_ENV, _TARGET_ENV = "REDIS_URL", "KVSTORE_REDIS_URL"
+_EXIT_INCOMPLETE = 1
 
 
 class _Unavailable(click.ClickException):
@@ -38,11 +38,11 @@ class Failure(Struct, frozen=True):
 
 
 @click.command("import")
-@click.argument("source", envvar=_SOURCE, metavar="URL")
+@click.argument("source", envvar=_SOURCE_ENV, metavar="URL")
 @click.option(
     "--to",
     "target",
-    envvar=_TARGET,
+    envvar=_TARGET_ENV,
     default=REDIS_ADDRESS,
     show_default=True,
     show_envvar=True,
@@ -74,8 +74,8 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
     Exit code 3: a server cannot be reached. Run the same command again later.
     """
     transfers: list[Transfer] = []
-    with _servers_may_fail(transfers), progress("keys") as report:
-        databases = _databases(_Address(source), _Address(target), replaces=replaces)
+    with _handle_redis_errors(transfers), progress("keys") as report:
+        databases = _plan_transfers(_Address(source), _Address(target), replaces=replaces)
         total = sum(size for _, size in databases) if match == "*" else 0
         done = 0
         for transfer, _ in databases:
@@ -85,7 +85,7 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
                 report(done, total)
         if match == "*":
             transfers[0].copy_libraries()
-    return _show(transfers, output)
+    return _print_summary(transfers, output)
 
 
 class _Address:
@@ -107,7 +107,7 @@ class _Address:
         if parts.password and any(parts.password in argument for argument in sys.argv):
             raise click.UsageError(
                 "the password is on the command line, where every user of this machine can read it: set the "
-                f"environment variable {_SOURCE} instead, or {_TARGET} for the gateway"
+                f"environment variable {_SOURCE_ENV} instead, or {_TARGET_ENV} for the gateway"
             )
 
     def open(self, database: int) -> Server:
@@ -119,7 +119,7 @@ class _Address:
             raise click.UsageError(f"invalid address: expected redis://HOST:PORT/DATABASE: {error}") from None
 
 
-def _databases(source: _Address, target: _Address, *, replaces: bool) -> list[tuple[Transfer, int]]:
+def _plan_transfers(source: _Address, target: _Address, *, replaces: bool) -> list[tuple[Transfer, int]]:
     """Return `(transfer, key_count)` for each database. Raises `redis.RedisError`."""
     import redis
 
@@ -129,21 +129,21 @@ def _databases(source: _Address, target: _Address, *, replaces: bool) -> list[tu
         raise click.UsageError("--to specifies a database, so the source URL must specify one too")
     if source.open(0).run_id() == target.open(0).run_id():
         raise click.UsageError("the source and the target are the same server; specify the gateway with --to")
-    found: list[tuple[Transfer, int]] = []
+    transfers: list[tuple[Transfer, int]] = []
     for number in range(DATABASES) if source.database is None else (source.database,):
-        opened = source.open(number)
+        server = source.open(number)
         try:
-            size = opened.one(("DBSIZE",))
+            size = server.one(("DBSIZE",))
         except redis.ResponseError:
-            if number == source.database or not found:
+            if number == source.database or not transfers:
                 raise
             break  # this server has fewer databases
-        found.append((Transfer(opened, target.open(number), number, replaces=replaces), size))
-    return found
+        transfers.append((Transfer(server, target.open(number), number, replaces=replaces), size))
+    return transfers
 
 
 @contextmanager
-def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
+def _handle_redis_errors(transfers: list[Transfer]) -> Iterator[None]:
     """Convert Redis errors to user-facing errors."""
     import redis
 
@@ -153,46 +153,49 @@ def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
         text = ": ".join([*getattr(error, "__notes__", ()), str(error)])
         if isinstance(error, redis.AuthenticationError):
             text += (
-                f" Set {_SOURCE} (for the source) or {_TARGET} (for --to) to redis://:PASSWORD@HOST:PORT, and omit "
+                f" Set {_SOURCE_ENV} (for the source) or {_TARGET_ENV} (for --to) to redis://:PASSWORD@HOST:PORT, and omit "
                 "that address from the command line."
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" Before that, {copied:,} keys were copied"
         is_unavailable = isinstance(error, (redis.ConnectionError, redis.TimeoutError))
-        kind = (
+        error_class = (
             _Unavailable
             if is_unavailable and not isinstance(error, redis.AuthenticationError)
             else click.ClickException
         )
-        raise kind(text) from None
+        raise error_class(text) from None
 
 
-def _show(transfers: list[Transfer], output: str) -> int:
+def _print_summary(transfers: list[Transfer], output: str) -> int:
     """Print the results, and return the exit code."""
     copied: Counter[str] = Counter()
-    kept: Counter[str] = Counter()
+    skipped: Counter[str] = Counter()
     failures = []
     for transfer in transfers:
         copied += transfer.copied
-        kept += transfer.kept
+        skipped += transfer.kept
         for key, reason in transfer.failures.items():
             failures.append(Failure(transfer.database, key.name, key.kind, reason))
     if output == "json":
-        print_json({"copied": copied, "kept": kept, "failed": as_json(tuple(failures))})
-        return _INCOMPLETE if failures else 0
+        print_json({"copied": copied, "kept": skipped, "failed": as_json(tuple(failures))})
+        return _EXIT_INCOMPLETE if failures else 0
     if failures:
         print_table(
             ("database", "key", "type", "error"),
-            [(str(one.database), for_people(one.key, "utf8"), one.type, one.reason) for one in failures],
+            [
+                (str(failure.database), format_bytes(failure.key, "utf8"), failure.type, failure.reason)
+                for failure in failures
+            ],
         )
-        say("")
+        echo("")
     failed = Counter(failure.type for failure in failures)
-    rows = [(kind, copied[kind], kept[kind], failed[kind]) for kind in sorted(copied | kept | failed)]
-    rows.append(("all", copied.total(), kept.total(), failed.total()))
+    rows = [(kind, copied[kind], skipped[kind], failed[kind]) for kind in sorted(copied | skipped | failed)]
+    rows.append(("all", copied.total(), skipped.total(), failed.total()))
     print_table(
         ("type", "copied", "skipped", "failed"),
         [(kind, *[f"{number:,}" for number in numbers]) for kind, *numbers in rows],
     )
-    if kept:
-        say("Existing keys were skipped. Use --replace to overwrite them", err=True)
-    return _INCOMPLETE if failures else 0
+    if skipped:
+        echo("Existing keys were skipped. Use --replace to overwrite them", err=True)
+    return _EXIT_INCOMPLETE if failures else 0

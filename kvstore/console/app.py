@@ -36,13 +36,13 @@ from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.system.tls.https import accept_tls
 
 CONNECTIONS_MAX: Final = 384  # six per browser, for up to 64 sessions
-REQUESTS_OF_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory that one visitor can use
+REQUESTS_PER_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory that one visitor can use
 _FORM_BYTES_MAX: Final = 4096  # a name and a secret total at most 320 characters
 _LINE_BYTES_MAX: Final = 64 * 1024  # a URL may contain two 4 KiB keys, at up to 8 characters per byte
 _SWEEP_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
 _SHUTDOWN_S: Final = 1.0  # requests are read-only, so they are safe to abort
 _COOKIE: Final = "kvstore-console"
-_FOLDER_CHARACTERS: Final = 16  # 96 bits of the token; the cookie holds the other 160
+_PATH_TOKEN_LENGTH: Final = 16  # 96 bits of the token; the cookie holds the other 160
 _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
@@ -68,10 +68,10 @@ _log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_inf
 class _Console:
     """The request handlers. `hosts` lists extra host names, and guests are visitors without an access key."""
 
-    def __init__(self, sessions: Sessions, hosts: Collection[str], *, has_guests: bool, has_tls: bool) -> None:
+    def __init__(self, sessions: Sessions, hosts: Collection[str], *, allow_guests: bool, has_tls: bool) -> None:
         self._sessions = sessions
         self._hosts = {"localhost", *(host.lower() for host in hosts)}
-        self._has_guests = has_guests
+        self._allow_guests = allow_guests
         self._has_tls = has_tls
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_HERE / "templates"),
@@ -82,60 +82,62 @@ class _Console:
             auto_reload=False,
         )
         self._templates.filters.update(display.FILTERS)
-        self._templates.globals.update(link=display.link, plot_of=display.plot_of, replica_advice=ADVICE)
+        self._templates.globals.update(link=display.link, build_plot=display.build_plot, replica_advice=ADVICE)
 
     def application(self) -> web.Application:
-        app = web.Application(middlewares=[self._check], client_max_size=_FORM_BYTES_MAX)
+        app = web.Application(middlewares=[self._validate_request], client_max_size=_FORM_BYTES_MAX)
         app.on_response_prepare.append(_add_headers)
         app.router.add_get("/sign-in", self._show_sign_in)
         app.router.add_post("/sign-in", self._sign_in)
-        folder = f"/{{token:[A-Za-z0-9_-]{{{_FOLDER_CHARACTERS}}}}}"
-        app.router.add_post(f"{folder}/sign-out", self._sign_out)
+        prefix = f"/{{token:[A-Za-z0-9_-]{{{_PATH_TOKEN_LENGTH}}}}}"
+        app.router.add_post(f"{prefix}/sign-out", self._sign_out)
         for path, page in PAGES.items():
-            app.router.add_get(path, _to_sign_in)
-            app.router.add_get(folder + path, partial(self._show, page), allow_head=False)
+            app.router.add_get(path, _redirect_to_sign_in)
+            app.router.add_get(prefix + path, partial(self._show_page, page), allow_head=False)
         for name, content_type in _STATIC.items():
             app.router.add_get(f"/{name}", partial(_static, (_HERE / "static" / name).read_bytes(), content_type))
         return app
 
     @web.middleware
-    async def _check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _validate_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         host = request.headers.get("Host", "").lower()
-        named = _HOST.fullmatch(host)
-        if named is None or not self._is_own(named[1] or named[2]):
+        match = _HOST.fullmatch(host)
+        if match is None or not self._is_allowed_host(match[1] or match[2]):
             return web.Response(
                 status=421, text="Unknown host name. To allow it, start the console with --allow-host.\n"
             )
-        if request.headers.get("Origin") == f"http://{host}" and not is_loopback(named[1] or named[2]):
+        if request.headers.get("Origin") == f"http://{host}" and not is_loopback(match[1] or match[2]):
             return web.Response(status=403, text="Plain HTTP is not secure. Use HTTPS, or connect to 127.0.0.1.\n")
         origins = (f"https://{host}",) if self._has_tls else (f"https://{host}", f"http://{host}")
-        is_foreign = request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
-        is_link = request.headers.get("Sec-Fetch-Dest") == "document"
-        if (request.method == "POST" and request.headers.get("Origin") not in origins) or (is_foreign and not is_link):
+        is_cross_origin = request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
+        is_navigation = request.headers.get("Sec-Fetch-Dest") == "document"
+        if (request.method == "POST" and request.headers.get("Origin") not in origins) or (
+            is_cross_origin and not is_navigation
+        ):
             return web.Response(status=403, text="Cross-origin requests are not allowed.\n")
         return await handler(request)
 
-    def _is_own(self, host: str) -> bool:
+    def _is_allowed_host(self, host: str) -> bool:
         try:
             ipaddress.ip_address(host)  # IP addresses are immune to DNS rebinding
         except ValueError:
             return host in self._hosts
         return True
 
-    async def _show(self, page: Page, request: web.Request) -> web.Response:
-        session = self._sessions.use(_token(request))
+    async def _show_page(self, page: Page, request: web.Request) -> web.Response:
+        session = self._sessions.use(_session_token(request))
         if session is None:
             return _redirect("/sign-in?ended" if _COOKIE in request.cookies else "/sign-in")
-        if session.requests >= REQUESTS_OF_SESSION_MAX:
+        if session.requests >= REQUESTS_PER_SESSION_MAX:
             return web.Response(status=429, text="Too many concurrent requests. Try again in a moment.\n")
         session.requests += 1
         try:
             visit = Visit(session.client, await session.monitor.view(), request.query)
             if visit.cluster.error == "unauthenticated":
-                return self._end(session)
+                return self._end_session(session)
             values, error = await page.respond(visit)
         except Refused:
-            return self._end(session)
+            return self._end_session(session)
         finally:
             session.requests -= 1
         if isinstance(values, web.Response):
@@ -144,29 +146,29 @@ class _Console:
         values |= {"session": session, "cluster": visit.cluster, "query": request.query, "path": path}
         return self._render(page.template, error, **values)
 
-    def _end(self, session: Session) -> web.Response:
+    def _end_session(self, session: Session) -> web.Response:
         self._sessions.end(session)
         return _redirect("/sign-in?ended")
 
     async def _show_sign_in(self, request: web.Request, error: KvError | None = None) -> web.Response:
         has_ended = "ended" in request.query
-        return self._render("sign_in.html", error, session=None, has_guests=self._has_guests, has_ended=has_ended)
+        return self._render("sign_in.html", error, session=None, allow_guests=self._allow_guests, has_ended=has_ended)
 
     async def _sign_in(self, request: web.Request) -> web.Response:
         form = parse_qs((await request.read()).decode(errors="replace"))
-        key = None if self._has_guests and "guest" in form else form.get("key", [""])[0]
+        key = None if self._allow_guests and "guest" in form else form.get("key", [""])[0]
         try:
             token = await self._sessions.sign_in(key, request.remote or "::")
         except KvError as error:
             return await self._show_sign_in(request, error)
-        folder, cookie = f"/{token[:_FOLDER_CHARACTERS]}/", token[_FOLDER_CHARACTERS:]
-        response = _redirect(folder)
+        prefix, cookie = f"/{token[:_PATH_TOKEN_LENGTH]}/", token[_PATH_TOKEN_LENGTH:]
+        response = _redirect(prefix)
         is_secure = request.headers["Origin"].startswith("https:")  # true behind a TLS-terminating proxy too
-        response.set_cookie(_COOKIE, cookie, path=folder, httponly=True, samesite="Strict", secure=is_secure)
+        response.set_cookie(_COOKIE, cookie, path=prefix, httponly=True, samesite="Strict", secure=is_secure)
         return response
 
     async def _sign_out(self, request: web.Request) -> web.Response:
-        self._sessions.end(self._sessions.use(_token(request)))
+        self._sessions.end(self._sessions.use(_session_token(request)))
         response = _redirect("/sign-in")
         response.del_cookie(_COOKIE, path=f"/{request.match_info['folder']}/")
         return response
@@ -174,21 +176,21 @@ class _Console:
     def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:
         page = self._templates.get_template(template).render(values, error=error)
         body = page.encode(errors="replace")  # the URL may contain invalid UTF-8
-        return web.Response(body=body, status=_status_of(error), content_type="text/html", charset="utf-8")
+        return web.Response(body=body, status=_http_status(error), content_type="text/html", charset="utf-8")
 
 
-def _status_of(error: KvError | None) -> int:
+def _http_status(error: KvError | None) -> int:
     if error is None:
         return 200
-    usual = 400 if isinstance(error, Refused) else 503
-    return {"unauthenticated": 403, "access_denied": 403, "overloaded": 429}.get(error.code, usual)
+    default = 400 if isinstance(error, Refused) else 503
+    return {"unauthenticated": 403, "access_denied": 403, "overloaded": 429}.get(error.code, default)
 
 
-def _token(request: web.Request) -> str:
+def _session_token(request: web.Request) -> str:
     return request.match_info["token"] + request.cookies.get(_COOKIE, "")
 
 
-async def _to_sign_in(request: web.Request) -> web.Response:
+async def _redirect_to_sign_in(request: web.Request) -> web.Response:
     return _redirect("/sign-in")
 
 
@@ -205,7 +207,7 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 
 @asynccontextmanager
-async def serving(
+async def serve_console(
     sessions: Sessions, listen: str, *, hosts: Collection[str] = (), certificate: str = "", key: str = ""
 ) -> AsyncIterator[str]:
     """Serve the console and yield its URL, closing all sessions on exit.
@@ -221,7 +223,9 @@ async def serving(
             f"{listen} can be reached from other machines: pass --certificate to protect visitors' access keys",
             code="address_not_loopback",
         )
-    console = _Console(sessions, (host, *hosts), has_guests=is_loopback(host) and not hosts, has_tls=bool(certificate))
+    console = _Console(
+        sessions, (host, *hosts), allow_guests=is_loopback(host) and not hosts, has_tls=bool(certificate)
+    )
     runner = web.AppRunner(
         console.application(),
         access_log=None,
@@ -234,7 +238,7 @@ async def serving(
         shutdown_timeout=_SHUTDOWN_S,
     )
     await runner.setup()
-    sweeping = asyncio.create_task(_sweep(sessions))
+    sweep_task = asyncio.create_task(_sweep(sessions))
     try:
         assert runner.server is not None, "the runner must be set up"
         accept: Callable[[], asyncio.Protocol] = partial(_accept, runner.server)
@@ -251,7 +255,7 @@ async def serving(
         finally:
             server.close()
     finally:
-        sweeping.cancel()
+        sweep_task.cancel()
         await runner.cleanup()
         await sessions.close()
 

@@ -29,19 +29,19 @@ from kvstore.protocol import defaults
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import LEASE_ID_MAX, Member, NodeStatus
 
-SAMPLE_EVERY_S: Final = 0.5  # short enough to show an election, which takes about a second
-SAMPLES_FOR_S: Final = 60.0  # node metrics cover longer periods
-VIEWED_WITHIN_S: Final = 180.0  # avoids a gap in the plots when a visitor leaves briefly
-VIEW_WITHIN_S: Final = 1.5  # the first sample can take `_STATUS_TIMEOUT_S` plus `_RESPONSE_WAIT_S`
-_FRESH_S: Final = 2 * SAMPLE_EVERY_S  # allows for one late sample
-_RESPONSES_WITHIN_S: Final = 0.3  # slower responses go into the next sample
+SAMPLE_INTERVAL_S: Final = 0.5  # short enough to show an election, which takes about a second
+SAMPLE_WINDOW_S: Final = 60.0  # node metrics cover longer periods
+IDLE_TIMEOUT_S: Final = 180.0  # avoids a gap in the plots when a visitor leaves briefly
+VIEW_TIMEOUT_S: Final = 1.5  # the first sample can take `_STATUS_TIMEOUT_S` plus `_RESPONSE_WAIT_S`
+_STALE_AFTER_S: Final = 2 * SAMPLE_INTERVAL_S  # allows for one late sample
+_RESPONSE_WAIT_S: Final = 0.3  # slower responses go into the next sample
 _STATUS_TIMEOUT_S: Final = 0.7  # enough for a busy node, yet detects a dead one within two samples
 _PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # the client default, so the plots show what applications see
-_NO_LEASE: Final = LEASE_ID_MAX  # generated lease ids count up from 1
+_UNUSED_LEASE_ID: Final = LEASE_ID_MAX  # generated lease ids count up from 1
 
 Role = Literal["leader", "follower", "candidate", "learner", "down"]
 # Any other role means that the node's disk has failed or that it was removed, and is shown as down.
-_WORKING: Final[dict[str, Role]] = {role: role for role in ("leader", "follower", "candidate", "learner")}
+_ACTIVE_ROLES: Final[dict[str, Role]] = {role: role for role in ("leader", "follower", "candidate", "learner")}
 
 
 class NodeView(Struct, frozen=True):
@@ -110,8 +110,8 @@ class ClusterView(Struct, frozen=True):
     @property
     def elections(self) -> list[Election]:
         """The leader changes in the samples, oldest first."""
-        led = pairwise(sample for sample in self.samples if sample.leader)
-        return [Election(a.at_s, a.leader, b.leader, b.at_s - a.at_s) for a, b in led if a.leader != b.leader]
+        pairs = pairwise(sample for sample in self.samples if sample.leader)
+        return [Election(a.at_s, a.leader, b.leader, b.at_s - a.at_s) for a, b in pairs if a.leader != b.leader]
 
 
 class Monitor:
@@ -120,41 +120,41 @@ class Monitor:
     def __init__(self, store: Client) -> None:
         self._store = store
         self._view = ClusterView(error="timeout")
-        self._sampled_s = self._viewed_s = float("-inf")
-        self._looked = asyncio.Event()
+        self._sampled_at = self._viewed_at = float("-inf")
+        self._has_viewer = asyncio.Event()
         self._next_sample = asyncio.Event()
 
     async def run(self) -> None:
         """Take samples until cancelled. Store errors are reported in the view rather than raised."""
         while True:
-            await self._looked.wait()
+            await self._has_viewer.wait()
             async with asyncio.TaskGroup() as group:
                 sampler = _Sampler(self._store, group)
-                while (began_s := time.monotonic()) < self._viewed_s + VIEWED_WITHIN_S:
-                    self._view, self._sampled_s = await sampler.sample(), time.monotonic()
+                while (started_at := time.monotonic()) < self._viewed_at + IDLE_TIMEOUT_S:
+                    self._view, self._sampled_at = await sampler.sample(), time.monotonic()
                     self._next_sample.set()
                     self._next_sample = asyncio.Event()
-                    await asyncio.sleep(began_s + SAMPLE_EVERY_S - time.monotonic())
-                self._looked.clear()
+                    await asyncio.sleep(started_at + SAMPLE_INTERVAL_S - time.monotonic())
+                self._has_viewer.clear()
 
     async def view(self) -> ClusterView:
         """Return the latest view. If it is stale, wait up to `VIEW_TIMEOUT_S` for a new one."""
-        self._note_viewer()
-        if time.monotonic() - self._sampled_s > _FRESH_S:
+        self._mark_viewed()
+        if time.monotonic() - self._sampled_at > _STALE_AFTER_S:
             try:
-                await asyncio.wait_for(self.changed(), VIEW_WITHIN_S)
+                await asyncio.wait_for(self.changed(), VIEW_TIMEOUT_S)
             except TimeoutError:
                 return ClusterView(error="timeout")
         return self._view
 
     async def changed(self) -> None:
         """Wait for the next sample."""
-        self._note_viewer()
+        self._mark_viewed()
         await self._next_sample.wait()
 
-    def _note_viewer(self) -> None:
-        self._viewed_s = time.monotonic()
-        self._looked.set()
+    def _mark_viewed(self) -> None:
+        self._viewed_at = time.monotonic()
+        self._has_viewer.set()
 
 
 class _Node:
@@ -163,7 +163,7 @@ class _Node:
     def __init__(self, store: Client, member: Member) -> None:
         self.member = member
         self.probe = Probe(lambda: member_status(store, self.member, timeout=_STATUS_TIMEOUT_S))
-        self._worked_s = time.monotonic()
+        self._last_up_at = time.monotonic()
 
     @property
     def status(self) -> NodeStatus | None:
@@ -172,19 +172,19 @@ class _Node:
 
     def view(self, leader: NodeStatus | None) -> NodeView:
         member, status, told = self.member, self.status, self.probe.response
-        role = _WORKING.get(status.role, "down") if status is not None else "down"
+        role = _ACTIVE_ROLES.get(status.role, "down") if status is not None else "down"
         if role == "leader" and status is not leader:  # superseded by a newer term, so this status is stale
-            role = "down" if self.probe.is_waiting else "follower"
+            role = "down" if self.probe.is_in_flight else "follower"
         if role != "down":
-            self._worked_s = self.probe.responded_s
+            self._last_up_at = self.probe.responded_at
         applied = told.applied_index if told is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
             # Prefer the leader's match index, which is consistent with its commit index. A new leader has none for a
             # dead node, so fall back to what the node last applied.
-            held = max([applied, *(peer.match_index for peer in leader.peers if peer.name == member.name)])
-            lag = max(0, leader.commit_index - held)
-        down_for_s = round(time.monotonic() - self._worked_s, 1) if role == "down" else 0.0
+            replicated = max([applied, *(peer.match_index for peer in leader.peers if peer.name == member.name)])
+            lag = max(0, leader.commit_index - replicated)
+        down_for_s = round(time.monotonic() - self._last_up_at, 1) if role == "down" else 0.0
         if status is not None:
             problem = status.storage_error or status.behind
         else:  # hide timeout messages, which list every node that the client tried
@@ -201,45 +201,47 @@ class _Sampler:
         self._group = group
         self._any_node = Probe(lambda: store.status(timeout=_STATUS_TIMEOUT_S))
         self._read = Probe(lambda: probe_quorum(store, timeout=_PROBE_TIMEOUT_S))
-        self._write = Probe(self._write_nothing)
+        self._write = Probe(self._noop_write)
         self._nodes: dict[str, _Node] = {}
-        self._known: NodeStatus | None = None  # the most up-to-date status from any node
-        self._counted: tuple[float, int] | None = None  # when the leader last responded, and its revision
-        self._samples: deque[Sample] = deque(maxlen=round(SAMPLES_FOR_S / SAMPLE_EVERY_S))
+        self._latest_status: NodeStatus | None = None  # the most up-to-date status from any node
+        self._last_revision: tuple[float, int] | None = None  # when the leader last responded, and its revision
+        self._samples: deque[Sample] = deque(maxlen=round(SAMPLE_WINDOW_S / SAMPLE_INTERVAL_S))
 
     async def sample(self) -> ClusterView:
         """Take a sample, and return the updated view."""
         if not self._statuses():
             await self._find_members()
-        awaited = [self._read.start(self._group), self._write.start(self._group)]
+        tasks = [self._read.start(self._group), self._write.start(self._group)]
         for node in self._nodes.values():
-            asking = node.probe.start(self._group)
+            task = node.probe.start(self._group)
             if not node.probe.error:  # do not wait for a node that is down
-                awaited.append(asking)
-        await asyncio.wait(awaited, timeout=_RESPONSES_WITHIN_S)
+                tasks.append(task)
+        await asyncio.wait(tasks, timeout=_RESPONSE_WAIT_S)
 
         statuses = self._statuses()
-        best = max(statuses, key=lambda one: (one.term, one.role == "leader", one.applied_index), default=None)
+        best = max(
+            statuses, key=lambda status: (status.term, status.role == "leader", status.applied_index), default=None
+        )
         leader = best if best is not None and best.role == "leader" else None
         name = leader.name if leader is not None else ""
         if best is not None:
-            self._learn(best)
-        statistics = self._writes_per_s(leader), self._write.take_ms(), self._read.take_ms()
+            self._update_members(best)
+        statistics = self._writes_per_s(leader), self._write.take_latency_ms(), self._read.take_latency_ms()
         self._samples.append(Sample(time.time(), *statistics, name))
-        samples, known = list(self._samples), self._known
+        samples, latest = list(self._samples), self._latest_status
         error = "" if statuses else self._any_node.error or "timeout"
         if any(node.probe.error == "unauthenticated" for node in self._nodes.values()):
             error = "unauthenticated"  # one rejection is enough, because a partitioned node may still accept the key
-        if known is None:
+        if latest is None:
             return ClusterView(samples=samples, error=error)
         return ClusterView(
-            cluster_id=known.cluster_id,
+            cluster_id=latest.cluster_id,
             leader=name,
-            term=known.term,
-            revision=known.revision,
+            term=latest.term,
+            revision=latest.revision,
             nodes=[node.view(leader) for _, node in sorted(self._nodes.items())],
-            alarms=sorted({alarm for one in statuses for alarm in _alarms(one)}),
-            stored_bytes=known.size_bytes,
+            alarms=sorted({alarm for status in statuses for alarm in _alarms(status)}),
+            stored_bytes=latest.size_bytes,
             samples=samples,
             error=error,
         )
@@ -249,18 +251,20 @@ class _Sampler:
 
     async def _find_members(self) -> None:
         """Fetch the member list from any node. Only the first sample waits for the response."""
-        asking = self._any_node.start(self._group)
+        task = self._any_node.start(self._group)
         if not self._samples:
-            await asking
-        told, self._any_node.response = self._any_node.response, None
-        if told is not None:
-            self._learn(told)
+            await task
+        status, self._any_node.response = self._any_node.response, None
+        if status is not None:
+            self._update_members(status)
 
-    def _learn(self, status: NodeStatus) -> None:
-        if self._known is not None and self._known.cluster_id != status.cluster_id:  # for example, after a restore
-            self._nodes, self._counted = {}, None
-        self._known = status
-        self._nodes = {one.name: self._nodes.get(one.name) or _Node(self._store, one) for one in status.members}
+    def _update_members(self, status: NodeStatus) -> None:
+        if (
+            self._latest_status is not None and self._latest_status.cluster_id != status.cluster_id
+        ):  # for example, after a restore
+            self._nodes, self._last_revision = {}, None
+        self._latest_status = status
+        self._nodes = {m.name: self._nodes.get(m.name) or _Node(self._store, m) for m in status.members}
         for member in status.members:
             self._nodes[member.name].member = member
 
@@ -269,16 +273,16 @@ class _Sampler:
         node = self._nodes.get(leader.name) if leader is not None else None
         if leader is None or node is None:
             return None
-        before, self._counted = self._counted, (node.probe.responded_s, leader.revision)
-        if before is None or node.probe.responded_s <= before[0]:
+        previous, self._last_revision = self._last_revision, (node.probe.responded_at, leader.revision)
+        if previous is None or node.probe.responded_at <= previous[0]:
             return None
-        return round(max(0, leader.revision - before[1]) / (node.probe.responded_s - before[0]), 1)
+        return round(max(0, leader.revision - previous[1]) / (node.probe.responded_at - previous[0]), 1)
 
-    async def _write_nothing(self) -> None:
+    async def _noop_write(self) -> None:
         try:
-            await self._store.keep_lease(_NO_LEASE, timeout=_PROBE_TIMEOUT_S)
-        except Refused as refused:
-            if refused.code != "lease_not_found":
+            await self._store.keep_lease(_UNUSED_LEASE_ID, timeout=_PROBE_TIMEOUT_S)
+        except Refused as error:
+            if error.code != "lease_not_found":
                 raise
 
 

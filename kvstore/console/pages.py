@@ -22,10 +22,10 @@ from kvstore.protocol.model import NodeReport, Record, key_after, prefix_end
 PAGE_RECORDS: Final = 50  # two screens
 ROWS_MAX: Final = 200  # events or slow requests, across all nodes
 # Record limits for the sizes page. The first is quick to count, and the visitor can step up to the others.
-COUNTED_RECORDS: Final = (100_000, 1_000_000, 10_000_000)
+COUNT_LIMITS: Final = (100_000, 1_000_000, 10_000_000)
 _REPORT_TIMEOUT_S: Final = 1.5  # slower nodes are left off the page
 
-Values = dict[str, Any]
+Context = dict[str, Any]
 
 
 class Visit(NamedTuple):
@@ -53,22 +53,22 @@ class Visit(NamedTuple):
 
 class Page(NamedTuple):
     template: str
-    load: Callable[[Visit], Awaitable[Values | web.Response]]
+    load: Callable[[Visit], Awaitable[Context | web.Response]]
 
-    async def respond(self, visit: Visit) -> tuple[Values | web.Response, KvError | None]:
+    async def respond(self, visit: Visit) -> tuple[Context | web.Response, KvError | None]:
         """Load the page, and return `(result, error)`. Raises `Refused` if a node rejects the access key."""
         try:
             return await self.load(visit), None
         except KvError as error:
             if error.code == "unauthenticated":
                 raise
-            return {"readable": await _readable(visit)} if error.code == "access_denied" else {}, error
+            return {"readable": await _readable_prefixes(visit)} if error.code == "access_denied" else {}, error
 
 
-async def _reports(visit: Visit) -> dict[str, NodeReport]:
+async def _fetch_reports(visit: Visit) -> dict[str, NodeReport]:
     """Return each node's report by name, omitting nodes that do not respond."""
 
-    async def ask(node: NodeView) -> NodeReport | None:
+    async def fetch(node: NodeView) -> NodeReport | None:
         try:
             return await visit.client.report(node.member.client_address, timeout=_REPORT_TIMEOUT_S)
         except KvError as error:
@@ -77,32 +77,32 @@ async def _reports(visit: Visit) -> dict[str, NodeReport]:
             return None
 
     # A node with a failed disk counts as down, but its report explains why.
-    reports = await asyncio.gather(*(ask(node) for node in visit.cluster.nodes if node.responds))
+    reports = await asyncio.gather(*(fetch(node) for node in visit.cluster.nodes if node.responds))
     return {report.name: report for report in reports if report is not None}
 
 
-async def _readable(visit: Visit) -> list[bytes]:
+async def _readable_prefixes(visit: Visit) -> list[bytes]:
     """Return the prefixes that the visitor may read, according to the nodes that respond. Raises `Refused`."""
-    return sorted({prefix for report in (await _reports(visit)).values() for prefix in report.readable})
+    return sorted({prefix for report in (await _fetch_reports(visit)).values() for prefix in report.readable})
 
 
-async def _nodes(visit: Visit) -> Values:
-    return {"reports": await _reports(visit)}
+async def _nodes(visit: Visit) -> Context:
+    return {"reports": await _fetch_reports(visit)}
 
 
-async def _events(visit: Visit) -> Values:
-    reports = await _reports(visit)
+async def _events(visit: Visit) -> Context:
+    reports = await _fetch_reports(visit)
     rows = [(name, event) for name, report in reports.items() for event in reversed(report.events)]
     return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].at_ms)[:ROWS_MAX]}
 
 
-async def _slowest(visit: Visit) -> Values:
-    reports = await _reports(visit)
+async def _slowest(visit: Visit) -> Context:
+    reports = await _fetch_reports(visit)
     rows = [(name, request) for name, report in reports.items() for request in report.slowest]
     return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].seconds)[:ROWS_MAX]}
 
 
-async def _keys(visit: Visit) -> Values:
+async def _keys(visit: Visit) -> Context:
     prefix, after, is_reverse = visit.key("prefix"), visit.key("after"), "reverse" in visit.query
     start, end = prefix, prefix_end(prefix)
     if after and not after.startswith(prefix):
@@ -113,27 +113,31 @@ async def _keys(visit: Visit) -> Values:
     return {"prefix": prefix, "page": page, "is_reverse": is_reverse}
 
 
-async def _read(visit: Visit) -> Record | None:
+async def _get_record(visit: Visit) -> Record | None:
     return await visit.client.get(visit.key("key"), level=visit.level)
 
 
-async def _record(visit: Visit) -> Values:
-    return {"record": await _read(visit)}
+async def _record(visit: Visit) -> Context:
+    return {"record": await _get_record(visit)}
 
 
-async def _download(visit: Visit) -> Values | web.Response:
-    record = await _read(visit)
+async def _download(visit: Visit) -> Context | web.Response:
+    record = await _get_record(visit)
     if record is None:
         return {"record": None}
     headers = {"Content-Disposition": 'attachment; filename="value.bin"'}
     return web.Response(body=record.value, content_type="application/octet-stream", headers=headers)
 
 
-async def _sizes(visit: Visit) -> Values:
+async def _sizes(visit: Visit) -> Context:
     prefix = visit.key("prefix")
-    counted = next((most for most in COUNTED_RECORDS if str(most) == visit.query.get("count")), COUNTED_RECORDS[0])
-    groups = await visit.client.sizes(prefix, records_max=counted, level=visit.level)
-    return {"prefix": prefix, "groups": groups, "more": next((most for most in COUNTED_RECORDS if most > counted), 0)}
+    records_max = next((limit for limit in COUNT_LIMITS if str(limit) == visit.query.get("count")), COUNT_LIMITS[0])
+    groups = await visit.client.sizes(prefix, records_max=records_max, level=visit.level)
+    return {
+        "prefix": prefix,
+        "groups": groups,
+        "more": next((limit for limit in COUNT_LIMITS if limit > records_max), 0),
+    }
 
 
 PAGES: Final = {

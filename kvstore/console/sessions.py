@@ -27,13 +27,13 @@ from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.secret import check_secret, hash_of
 
 SESSIONS_MAX: Final = 64  # each connects to every node, and sends ten small requests a second while active
-SESSIONS_OF_KEY_MAX: Final = 8  # a few people with a few browsers
-IDLE_S: Final = 30 * 60.0  # a visible auto-refreshing page counts as activity
-LIFE_S: Final = 12 * 3600.0  # a long working day
+SESSIONS_PER_KEY_MAX: Final = 8  # a few people with a few browsers
+IDLE_TIMEOUT_S: Final = 30 * 60.0  # a visible auto-refreshing page counts as activity
+LIFETIME_S: Final = 12 * 3600.0  # a long working day
 # Secrets are unguessable. These limits only stop attackers from flooding the nodes through the console.
 ATTEMPTS_MAX: Final = 10  # failed or pending sign-ins per address; enough for typing errors
-ATTEMPTS_KEPT_S: Final = 60.0
-_CHECKS_MAX: Final = 32  # across all addresses
+ATTEMPTS_TTL_S: Final = 60.0
+_PENDING_SIGN_INS_MAX: Final = 32  # across all addresses
 _ADDRESSES_MAX: Final = 10_000  # about 2 MB
 _TOKEN_BYTES: Final = 32
 
@@ -46,17 +46,17 @@ class Session:
         self.client = client
         self.monitor = Monitor(client)
         self.requests = 0
-        self.began_s = self.used_s = time.monotonic()
-        self._monitoring = asyncio.create_task(self.monitor.run())
+        self.started_at = self.last_used_at = time.monotonic()
+        self._monitor_task = asyncio.create_task(self.monitor.run())
 
     @property
     def has_expired(self) -> bool:
-        return time.monotonic() > min(self.used_s + IDLE_S, self.began_s + LIFE_S)
+        return time.monotonic() > min(self.last_used_at + IDLE_TIMEOUT_S, self.started_at + LIFETIME_S)
 
     async def close(self) -> None:
-        self._monitoring.cancel()
+        self._monitor_task.cancel()
         await self.client.close()
-        await asyncio.wait([self._monitoring])
+        await asyncio.wait([self._monitor_task])
 
 
 class Sessions:
@@ -66,14 +66,14 @@ class Sessions:
     `share_certificate`. Raises `ValueError` or `StartupError` if a certificate is unusable.
     """
 
-    def __init__(self, cluster: Cluster, *, shares_certificate: bool = False, insecure: bool = False) -> None:
+    def __init__(self, cluster: Cluster, *, share_certificate: bool = False, insecure: bool = False) -> None:
         self._cluster = cluster
         self._tls = tls_of(replace(cluster, certificate="", key=""))
-        self._guest_tls = tls_of(cluster) if shares_certificate else self._tls
-        self._stays_here = not (cluster.ca or insecure)
+        self._guest_tls = tls_of(cluster) if share_certificate else self._tls
+        self._loopback_only = not (cluster.ca or insecure)
         self._sessions: dict[bytes, Session] = {}  # keyed by token hash, oldest first
-        self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_KEPT_S)
-        self._checks = 0
+        self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_TTL_S)
+        self._pending_sign_ins = 0
         self._closing: set[asyncio.Task[None]] = set()
 
     async def sign_in(self, key: str | None, address: str) -> str:
@@ -82,10 +82,10 @@ class Sessions:
         `key` is `NAME:SECRET`, or None for a guest. Raises `Unavailable` (`overloaded`) if a limit is reached, or any
         `KvError` from the nodes.
         """
-        credentials = None if key is None else self._credentials(key)
-        network = _network_of(address)
+        credentials = None if key is None else self._parse_credentials(key)
+        network = _rate_limit_key(address)
         attempts = self._attempts.get(network, 0)
-        if attempts >= ATTEMPTS_MAX or self._checks >= _CHECKS_MAX:
+        if attempts >= ATTEMPTS_MAX or self._pending_sign_ins >= _PENDING_SIGN_INS_MAX:
             raise Unavailable("too many sign-in attempts; try again in a minute", code="overloaded")
         self._attempts[network] = attempts + 1
         client = Client(
@@ -95,7 +95,7 @@ class Sessions:
             tls=self._guest_tls if credentials is None else self._tls,
         )
         name = "" if credentials is None else credentials.name
-        self._checks += 1
+        self._pending_sign_ins += 1
         try:
             await client.status()  # any node can verify the key, even without a leader
             self._make_room(name)
@@ -103,7 +103,7 @@ class Sessions:
             await client.close()
             raise
         finally:
-            self._checks -= 1
+            self._pending_sign_ins -= 1
         self._attempts[network] = max(0, self._attempts.get(network, 0) - 1)
         token = secrets.token_urlsafe(_TOKEN_BYTES)
         self._sessions[hash_of(token)] = Session(name, client)
@@ -114,17 +114,17 @@ class Sessions:
         session = self._sessions.get(hash_of(token)) if token.isascii() else None
         if session is None or session.has_expired:
             return None
-        session.used_s = time.monotonic()
+        session.last_used_at = time.monotonic()
         return session
 
-    def end(self, *ended: Session | None) -> None:
+    def end(self, *sessions: Session | None) -> None:
         """End sessions immediately, and close their connections in the background."""
-        for hashed, session in tuple(self._sessions.items()):
-            if session in ended:
-                del self._sessions[hashed]
-                closing = asyncio.create_task(session.close())
-                self._closing.add(closing)
-                closing.add_done_callback(self._closing.discard)
+        for token_hash, session in tuple(self._sessions.items()):
+            if session in sessions:
+                del self._sessions[token_hash]
+                task = asyncio.create_task(session.close())
+                self._closing.add(task)
+                task.add_done_callback(self._closing.discard)
 
     def end_expired(self) -> None:
         self.end(*(session for session in self._sessions.values() if session.has_expired))
@@ -133,27 +133,27 @@ class Sessions:
         self.end(*self._sessions.values())
         await asyncio.gather(*self._closing)
 
-    def _credentials(self, key: str) -> Credentials:
+    def _parse_credentials(self, key: str) -> Credentials:
         name, _, secret = key.strip().partition(":")
         try:
             if is_node_name(name):
-                return Credentials(name, check_secret(secret), self._stays_here)
+                return Credentials(name, check_secret(secret), self._loopback_only)
         except ValueError as error:
             raise Refused(f"enter the access key as NAME:SECRET; {error}", code="unauthenticated") from None
         raise Refused("enter the access key as NAME:SECRET, without the rest of its URL", code="unauthenticated")
 
     def _make_room(self, name: str) -> None:
         self.end_expired()
-        own = [session for session in self._sessions.values() if session.name == name]
-        if len(own) >= SESSIONS_OF_KEY_MAX or (own and len(self._sessions) >= SESSIONS_MAX):
-            self.end(own[0])
+        same_key = [session for session in self._sessions.values() if session.name == name]
+        if len(same_key) >= SESSIONS_PER_KEY_MAX or (same_key and len(self._sessions) >= SESSIONS_MAX):
+            self.end(same_key[0])
         if len(self._sessions) >= SESSIONS_MAX:
             raise Unavailable(
                 f"{SESSIONS_MAX} visitors are signed in; try again later, or start another console", code="overloaded"
             )
 
 
-def _network_of(address: str) -> str:
+def _rate_limit_key(address: str) -> str:
     """Return an IPv4 address unchanged, or the /64 prefix of an IPv6 address, which one host usually controls."""
     ip = ipaddress.ip_address(address)
     return address if ip.version == 4 else ip.packed[:8].hex()

@@ -83,7 +83,7 @@ from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.server.writes.quota import QUOTA, Quota
 from kvstore.server.writes.read_only import ReadOnlyWrites
-from kvstore.shares import ADMINS, TimeShares, keep_alives_of
+from kvstore.shares import ADMINS, TimeShares, keep_alive_account
 from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.extension import CommandClock
@@ -739,7 +739,7 @@ class ServerNode:
         """Return by the name of each access key how many seconds it has used, and how many it has waited."""
         accounts, found = self.time.accounts, {}
         for name, key in self._access.by_name.items():
-            if own := [accounts[one] for one in (key.number, keep_alives_of(key.number)) if one in accounts]:
+            if own := [accounts[one] for one in (key.number, keep_alive_account(key.number)) if one in accounts]:
                 found[name] = sum(one.used_s for one in own), sum(one.waited_s for one in own)
         return found
 

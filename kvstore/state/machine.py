@@ -61,7 +61,7 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
-from kvstore.shares import keep_alives_of
+from kvstore.shares import keep_alive_account
 from kvstore.state import txn
 from kvstore.state.access.keys import (
     Access,
@@ -391,7 +391,7 @@ class Machine:
                 if access.by_name:  # without access keys, nobody is charged
                     account = access.account(actor)
                     if kind is KeepLease:  # it is charged separately; -1 makes the next request start a new charge
-                        actor, account = -1, keep_alives_of(account)
+                        actor, account = -1, keep_alive_account(account)
                     self.charged_work.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
                 respond(UNAUTHENTICATED)

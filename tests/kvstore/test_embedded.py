@@ -39,7 +39,7 @@ class TestOnAnEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
             if not clients:
                 clients.append(store)
             else:
-                clients.append(await Client(("embedded",), connector=EmbeddedConnector(store._connector_here.node)))
+                clients.append(await Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node)))
             return clients[-1]
 
         async with store:
@@ -158,7 +158,7 @@ async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monk
         flag.touch()
         with pytest.raises(OutcomeUnknown, match="No space left"):
             await store.put(b"a", b"2", timeout=0.3)
-        fresh = Client(("embedded",), connector=EmbeddedConnector(store._connector_here.node))
+        fresh = Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node))
         async with fresh:
             for kv in (store, fresh, store, fresh):
                 with pytest.raises(Unavailable, match=r"No space left.*Free some, and it goes on by itself") as caught:

@@ -56,7 +56,7 @@ def worked(busy: tuple[str, ...], light_every_s: float) -> float:
     ask()
     while world.now_s < 30:
         caller = busy[steps % len(busy)]
-        may_work = not time.waits(caller, lambda: None)
+        may_work = not time.must_wait(caller, lambda: None)
         world.advance(0.002)
         if may_work:
             time.charge(caller, 0.002, world.now_s)

@@ -27,7 +27,7 @@ from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.server.telemetry.metrics import registry_of
 from kvstore.server.writes import batcher
 from kvstore.system.timing.meters import Meter
-from kvstore.work import _Stack
+from kvstore.work import _JobGreenlet
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 from tests.support.fakes.gateway import OwnSandbox, RedisClient
 
@@ -121,7 +121,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Slow]:
             slow.work(SLOWER * (20 + len(body) / 64) / 1e6)
             return decode(body)
 
-        monkeypatch.setattr(_Stack, "used_us", property(lambda stack: vars(stack).get("used_us", 0), count))
+        monkeypatch.setattr(_JobGreenlet, "used_us", property(lambda stack: vars(stack).get("used_us", 0), count))
         monkeypatch.setattr(codec, "decode_client_frame", timed_decoding)
         monkeypatch.setattr(Backend, "now", staticmethod(slow.time.monotonic))
         yield slow

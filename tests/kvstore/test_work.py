@@ -225,7 +225,7 @@ def test_a_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.Monk
 
 async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
-        node = kv._connector_here.node
+        node = kv._embedded_connector.node
         await kv.run_commands(RunCommands(ROOT, (block("SADD s " + numbers(1000)),)), writes=True)
         for writes in (True, False):
             request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50), *[block("DEL none")] * writes))

@@ -27,7 +27,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.cli.certs.authority import CA_DAYS, DAYS, DEFAULT_NODE_NAMES, CertificatePair, issue, new_authority
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.shared.text import print_json, print_result, print_table, say
+from kvstore.cli.shared.text import echo, print_json, print_result, print_table
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import check_address, split_address
@@ -228,9 +228,9 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
     _write_pair(directory, name, pair)
     expiry = datetime.now(UTC) + timedelta(days=days)
     suffix = f", for {', '.join(addresses)}" if addresses else ""
-    say(f"{path} and {name}.key: valid until {min(expiry, ca_expiry):%Y-%m-%d}{suffix}")
+    echo(f"{path} and {name}.key: valid until {min(expiry, ca_expiry):%Y-%m-%d}{suffix}")
     if ca_expiry < expiry:
-        say(
+        echo(
             f"the CA expires before this certificate: {_RENEW_CA}. The certificate will then be valid until "
             f"{expiry:%Y-%m-%d}",
             err=True,
@@ -291,9 +291,9 @@ def init(days: int, directory: str) -> None:
     except ValueError as error:
         raise StartupError(f"{key} cannot be used: {error}", code="certificate_unusable") from None
     _write_pair(path, _CA, authority)
-    say(f"{path}/ca.pem: copy it to every node and client")
-    say(f"{path}/ca.key: keep it here, with a backup in a safe place. Anyone who has it can issue certificates")
-    say("next, create a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
+    echo(f"{path}/ca.pem: copy it to every node and client")
+    echo(f"{path}/ca.key: keep it here, with a backup in a safe place. Anyone who has it can issue certificates")
+    echo("next, create a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
 
 
 @certs.command()
@@ -311,8 +311,8 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
     NAME is the node's name, as in `kvstore serve --name`. Only that node should have the private key.
     """
     if not _create_or_renew(Path(directory), name, "node", addresses, days):
-        say("without --address, only clients on the same machine accept this node", err=True)
-    say(
+        echo("without --address, only clients on the same machine accept this node", err=True)
+    echo(
         f"next, copy {name}.pem, {name}.key and ca.pem to the machine that runs {name}, and start the node with "
         "--certs DIR. A running node reloads the files automatically",
         err=True,
@@ -330,8 +330,8 @@ def client(name: str, days: int, directory: str) -> None:
       kvstore certs client shop
     """
     _create_or_renew(Path(directory), name, "client", (), days)
-    say(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set the cluster URL:", err=True)
-    say(f"export KVSTORE_URL='kvstore://HOST:PORT?ca={directory}/ca.pem&certificate={directory}/{name}.pem'", err=True)
+    echo(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set the cluster URL:", err=True)
+    echo(f"export KVSTORE_URL='kvstore://HOST:PORT?ca={directory}/ca.pem&certificate={directory}/{name}.pem'", err=True)
 
 
 @certs.command()
@@ -349,8 +349,8 @@ def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> 
     impersonate one.
     """
     if not _create_or_renew(Path(directory), name, "server", addresses, days):
-        say(f"without --address, only clients that connect to the host {name} accept this server", err=True)
-    say(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
+        echo(f"without --address, only clients that connect to the host {name} accept this server", err=True)
+    echo(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
 
 
 @certs.command()

@@ -17,13 +17,13 @@ from kvstore.cli.shared.options import (
 )
 from kvstore.cli.shared.text import (
     as_json,
-    for_people,
+    echo,
+    format_bytes,
+    format_key,
     is_output_lost,
-    key_for_people,
     print_json,
     print_result,
     progress,
-    say,
 )
 from kvstore.client.client import Client
 from kvstore.protocol import model
@@ -85,13 +85,13 @@ def watch(
             start, stop, from_revision=from_revision, future=future, prev=prev, puts=not no_puts, deletes=not no_deletes
         ) as events:
             if sys.stderr.isatty():
-                say(f"watching from revision {events.next_revision}; press Ctrl-C to stop", err=True)
+                echo(f"watching from revision {events.next_revision}; press Ctrl-C to stop", err=True)
             async for event in events:
                 if output == "table":
                     _print_event(event, encoding)
                 else:
                     kind = "delete" if event.deleted else "put"
-                    print_json({"type": kind, **as_json(event, encoding)}, on_one_line=True)
+                    print_json({"type": kind, **as_json(event, encoding)}, compact=True)
                 event_count += 1
                 if event_count == count or is_output_lost():
                     return
@@ -141,12 +141,12 @@ async def compact_all(client: Client) -> int:
 
 def _print_event(event: model.Event, encoding: str) -> None:
     kind, colour = ("del", "red") if event.record is None else ("put", "green")
-    text = key_for_people(event.key, encoding)
+    text = format_key(event.key, encoding)
     if event.record is not None:
-        text += f" = {for_people(event.record.value, encoding)}"
+        text += f" = {format_bytes(event.record.value, encoding)}"
     if event.prev is not None:
-        text += f"  (before: {for_people(event.prev.value, encoding)})"
-    say(text, head=f"{event.revision:>10}  {click.style(kind, fg=colour)}  ")
+        text += f"  (before: {format_bytes(event.prev.value, encoding)})"
+    echo(text, prefix=f"{event.revision:>10}  {click.style(kind, fg=colour)}  ")
 
 
 COMMANDS: tuple[click.Command, ...] = (watch, compact)

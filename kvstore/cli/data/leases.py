@@ -7,7 +7,7 @@ import time
 import click
 
 from kvstore.cli.shared.options import Connection, Integer, Number, connection_options, encoding_option, output_option
-from kvstore.cli.shared.text import as_json, check_output, key_for_people, print_json, print_result, say
+from kvstore.cli.shared.text import as_json, check_output, echo, format_key, print_json, print_result
 from kvstore.client.client import Client
 from kvstore.client.coordination.lease import keep_alive as kept_alive
 from kvstore.protocol import model
@@ -111,9 +111,9 @@ def show(lease: int, keys: bool, encoding: str, output: str, connection: Connect
         print_json(document)
         return
     remaining = f"{status.remaining_ms / 1000:.1f} of {status.ttl_ms / 1000:g} s left"
-    say(f"lease {lease}: {remaining}, {status.key_count} records")
+    echo(f"lease {lease}: {remaining}, {status.key_count} records")
     for key in status.keys:
-        say(f"  {key_for_people(key, encoding)}")
+        echo(f"  {format_key(key, encoding)}")
 
 
 @group.command(name="list")
@@ -134,7 +134,7 @@ def list_(output: str, connection: Connection) -> None:
         print_json(leases)
     else:
         for lease in leases:
-            say(str(lease))
+            echo(str(lease))
 
 
 COMMANDS: tuple[click.Command, ...] = (group,)

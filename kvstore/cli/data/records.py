@@ -20,12 +20,12 @@ from kvstore.cli.shared.options import (
 )
 from kvstore.cli.shared.text import (
     as_json,
-    for_people,
-    key_for_people,
+    echo,
+    format_bytes,
+    format_key,
     print_json,
     print_records,
     print_result,
-    say,
     to_bytes,
     to_key,
     write_bytes,
@@ -85,12 +85,12 @@ def get(
         if output == "json":
             print_json(None)
         else:
-            say(f"no such key: {key}", err=True)
+            echo(f"no such key: {key}", err=True)
         return NOT_FOUND
     if value_only or (output == "value" and encoding == "utf8" and not sys.stdout.isatty()):
         write_bytes(record.value)
     elif output == "value":
-        say(for_people(record.value, encoding), keep="\n\t")
+        echo(format_bytes(record.value, encoding), keep="\n\t")
     elif output == "json":
         print_json(as_json(record, encoding))
     else:
@@ -284,18 +284,18 @@ def range_(
         print_json(as_json(result, encoding))
         return
     if count_only:
-        say(str(result.count))
+        echo(str(result.count))
         return
     if keys_only:
         for record in result.records:
-            say(key_for_people(record.key, encoding))
+            echo(format_key(record.key, encoding))
     else:
         print_records(result.records, encoding)
     summary = f"revision {result.revision}, keys: {len(result.records)}"
     if result.more:
-        last = shlex.quote(key_for_people(result.records[-1].key, encoding))
+        last = shlex.quote(format_key(result.records[-1].key, encoding))
         summary += f" of at least {result.count}. For the next page, add: --after {last} --revision {result.revision}"
-    say(summary, err=True)
+    echo(summary, err=True)
 
 
 def _remaining_range(start: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
@@ -324,9 +324,9 @@ def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> N
     if output == "json":
         print_json(txn_text.result_json(result, encoding))
         return
-    say(f"{'succeeded' if result.succeeded else 'a condition does not hold'}, revision {result.revision}")
+    echo(f"{'succeeded' if result.succeeded else 'a condition does not hold'}, revision {result.revision}")
     for line in txn_text.result_lines(result, encoding):
-        say(line)
+        echo(line)
 
 
 def parse_range(key: str | None, end: str | None, prefix: bool, encoding: str) -> tuple[bytes, bytes | None]:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.cli.shared.text import as_json, for_people, key_for_people
+from kvstore.cli.shared.text import as_json, format_bytes, format_key
 from kvstore.client.checks.arguments import lease_of
 from kvstore.protocol import model
 
@@ -241,13 +241,13 @@ def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> 
         elif isinstance(part, model.RangeResult):
             lines.append(f"{indent}range: {part.count}")
             lines.extend(
-                f"{indent}  {key_for_people(record.key, encoding)} = {for_people(record.value, encoding)}"
+                f"{indent}  {format_key(record.key, encoding)} = {format_bytes(record.value, encoding)}"
                 for record in part.records
             )
         elif isinstance(part, model.AddResult):
             lines.append(f"{indent}add: now {part.value}")
         elif isinstance(part, model.AppendResult):
-            lines.append(f"{indent}append: {key_for_people(part.key, encoding)}")
+            lines.append(f"{indent}append: {format_key(part.key, encoding)}")
         else:
             lines.append(
                 f"{indent}delete: {part.deleted}" if isinstance(part, model.DeleteResult) else f"{indent}put: done"

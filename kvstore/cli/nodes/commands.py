@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.cli.shared.logs import FORMATS, LEVELS, server_log
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
-from kvstore.cli.shared.text import say
+from kvstore.cli.shared.text import echo
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -52,8 +52,10 @@ def parse_peers(text: str) -> tuple[Member, ...]:
         raise click.BadParameter(f"a cluster can have at most {MEMBERS_MAX} members")
     if len({member.name for member in members}) != len(members):
         raise click.BadParameter("two nodes have the same name")
-    taken = [address for member in members for address in (member.peer_address, member.client_address) if address]
-    if len(set(taken)) != len(taken):
+    all_addresses = [
+        address for member in members for address in (member.peer_address, member.client_address) if address
+    ]
+    if len(set(all_addresses)) != len(all_addresses):
         raise click.BadParameter("an address is used twice")
     return tuple(members)
 
@@ -175,7 +177,7 @@ def node_options(command: F) -> F:
     ]
 
     @functools.wraps(command)
-    def run(
+    def wrapper(
         *args: Any,
         certs: str | None,
         ca: str,
@@ -190,26 +192,28 @@ def node_options(command: F) -> F:
         from kvstore.server.node import ServerOptions
         from kvstore.state.mvcc import Retention
 
-        given = {field: kwargs.pop(field) for field in ServerOptions.__struct_fields__ if field in kwargs}
+        fields = {field: kwargs.pop(field) for field in ServerOptions.__struct_fields__ if field in kwargs}
         retention = Retention(age_ms=round(history_age * 1000), size_bytes=history_size)
         if certs:
-            ca, certificate = ca or f"{certs}/ca.pem", certificate or f"{certs}/{given['name']}.pem"
+            ca, certificate = ca or f"{certs}/ca.pem", certificate or f"{certs}/{fields['name']}.pem"
         try:
             files = certificate_files(ca, certificate, key)
         except ValueError as error:
             raise click.UsageError(f"{error} (--ca, --certificate, --key), or use --certs") from None
         if files is not None and not files.certificate:
             raise click.UsageError("a node needs its own certificate: pass --certificate or --certs")
-        own = ServerOptions(**given, certificates=files, retention=retention, version=version())
+        server_options = ServerOptions(**fields, certificates=files, retention=retention, version=version())
         try:
-            return command(*args, options=own, log=server_log(own.name, log_format, log_level), **kwargs)
+            return command(
+                *args, options=server_options, log=server_log(server_options.name, log_format, log_level), **kwargs
+            )
         except StartupError as error:
             if error.code != "removed_from_cluster":
                 raise
-            say(f"{error.message}; its data directory may be deleted", err=True)
+            echo(f"{error.message}; its data directory may be deleted", err=True)
             return 0
 
-    decorated: Any = run
+    decorated: Any = wrapper
     for option in reversed(options):
         decorated = option(decorated)
     return decorated  # type: ignore[no-any-return]
@@ -222,15 +226,15 @@ def check_addresses(options: ServerOptions) -> None:
             "missing listen address: pass --listen and --client-listen or, for `kvstore serve`, list both of this "
             "node's addresses in --peers"
         )
-    for option, own, told in (
+    for prefix, listen, advertised in (
         ("", options.peer_listen, options.peer_advertise),
         ("client-", options.client_listen, options.client_advertise),
     ):
         try:
-            check_address(told or own)
+            check_address(advertised or listen)
         except Refused as error:
-            what = f"--{option}advertise" if told else f"--{option}listen, and there is no --{option}advertise"
-            raise click.UsageError(f"{what}: {error.message}") from None
+            source = f"--{prefix}advertise" if advertised else f"--{prefix}listen, and there is no --{prefix}advertise"
+            raise click.UsageError(f"{source}: {error.message}") from None
 
 
 token_option = click.option(
@@ -241,7 +245,7 @@ token_option = click.option(
 )
 
 
-def _first_key(path: str) -> SetAccess:
+def _load_admin_key(path: str) -> SetAccess:
     """Read an admin key from a file, and return the request that creates it. Raises `click.BadParameter`."""
     try:
         name, _, secret = read_private(path).partition(":")
@@ -314,8 +318,8 @@ def serve(
     from kvstore.raft.membership.bootstrap import bootstrap_hash
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
-    own = next((member for member in members if member.name == name), None)
-    if members and own is None:
+    local = next((member for member in members if member.name == name), None)
+    if members and local is None:
         raise click.UsageError(f"{name} is not in --peers; to add a node to a running cluster, use `kvstore join`")
     options = msgspec.structs.replace(
         options,
@@ -324,10 +328,10 @@ def serve(
         if members and cluster_token
         else "",
         members=members,
-        peer_listen=options.peer_listen or (own.peer_address if own else ""),
-        client_listen=options.client_listen or (own.client_address if own else ""),
+        peer_listen=options.peer_listen or (local.peer_address if local else ""),
+        client_listen=options.client_listen or (local.client_address if local else ""),
         election_max_ms=2 * options.election_min_ms,
-        admin_key=None if key_file is None else _first_key(key_file),
+        admin_key=None if key_file is None else _load_admin_key(key_file),
     )
     check_addresses(options)
     if options.heartbeat_ms * 3 > options.election_min_ms:

@@ -27,7 +27,7 @@ from urllib.parse import quote
 from msgspec import Struct
 
 import kvstore
-from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, say
+from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, echo
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
@@ -36,10 +36,10 @@ from kvstore.system.env import SystemFiles
 from kvstore.system.files.private import check_private, private
 
 HOST = "127.0.0.1"
-CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT
-HTTP_PORT_ABOVE = 30
+CLIENT_PORT_OFFSET = defaults.CLIENT_PORT - defaults.PEER_PORT
+HTTP_PORT_OFFSET = 30
 # A clean shutdown takes at most 6 s: 2 s each to transfer leadership, drain and close.
-STOP_S = 8.0
+STOP_TIMEOUT_S = 8.0
 # Longer lines are split.
 _LINE_BYTES_MAX = 64 * 1024
 _LEADER_POLL_S = 0.1
@@ -61,8 +61,8 @@ class _Node:
     def __init__(self, name: str, peer_port: int, data_dir: Path) -> None:
         self.name = name
         self.peer_address = f"{HOST}:{peer_port}"
-        self.client_address = f"{HOST}:{peer_port + CLIENT_PORT_ABOVE}"
-        self.http_address = f"{HOST}:{peer_port + HTTP_PORT_ABOVE}"
+        self.client_address = f"{HOST}:{peer_port + CLIENT_PORT_OFFSET}"
+        self.http_address = f"{HOST}:{peer_port + HTTP_PORT_OFFSET}"
         self.data_dir = data_dir / name
         self.process: Process | None = None
         self.starts = 0
@@ -82,7 +82,7 @@ class Supervisor:
         ]
         self._stopping = asyncio.Event()
         self._exit_code = 0
-        self._refused: _Node | None = None
+        self._failed_node: _Node | None = None
         self._width = max(len(node.name) for node in self._nodes)
 
     @property
@@ -129,51 +129,51 @@ class Supervisor:
         return release
 
     async def _run(self) -> int:
-        self._token = _kept_token(self._path / "token")
+        self._token = _load_or_create_token(self._path / "token")
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._signalled)
-        watching = [asyncio.create_task(self._watch(node)) for node in self._nodes]
-        announcing = asyncio.create_task(self._announce())
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, self._on_signal)
+        node_tasks = [asyncio.create_task(self._supervise(node)) for node in self._nodes]
+        announce_task = asyncio.create_task(self._announce())
         try:
-            all_ended = asyncio.gather(*watching)
+            all_exited = asyncio.gather(*node_tasks)
             stopping = asyncio.create_task(self._stopping.wait())
-            awaited: list[asyncio.Future[Any]] = [all_ended, stopping]
-            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            waiters: list[asyncio.Future[Any]] = [all_exited, stopping]
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             self._stopping.set()
-            await all_ended
+            await all_exited
         finally:
-            announcing.cancel()
-            await asyncio.wait([announcing])
+            announce_task.cancel()
+            await asyncio.wait([announce_task])
             (self._path / "cluster.json").unlink(missing_ok=True)
-        self._say("all nodes have exited")
-        if self._refused is not None:  # repeat the error, which later output has buried
-            error = self._refused.last_error
+        self._log("all nodes have exited")
+        if self._failed_node is not None:  # repeat the error, which later output has buried
+            error = self._failed_node.last_error
             hint = ": use --base-port" if error.startswith("[address_in_use]") else ""
-            self._say(f"{self._refused.name} failed to start: {error}{hint}")
+            self._log(f"{self._failed_node.name} failed to start: {error}{hint}")
         return self._exit_code
 
     # --- children -----------------------------------------------------------------------------------------------------
 
-    async def _watch(self, node: _Node) -> None:
+    async def _supervise(self, node: _Node) -> None:
         """Keep one node running."""
         while not self._stopping.is_set():
             code = await self._run_once(node)
             if self._stopping.is_set():
                 return
-            self._say(f"{node.name} stopped: {_describe(code)}")
+            self._log(f"{node.name} stopped: {_describe_exit(code)}")
             if code == 0:
                 return  # stopped deliberately, or removed from the cluster
             if code == STARTUP and node.starts == 1:
                 # Retrying would not help: a port is in use, for example, or the data belongs to another cluster.
                 self._exit_code = STARTUP
-                self._refused = self._refused or node
+                self._failed_node = self._failed_node or node
                 self._stopping.set()
                 return
             if self._options.restart_after_s is None or code == STARTUP:
                 self._exit_code = 1
                 return
-            self._say(f"restarting {node.name} in {self._options.restart_after_s:g} s")
+            self._log(f"restarting {node.name} in {self._options.restart_after_s:g} s")
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), self._options.restart_after_s)
 
@@ -188,28 +188,28 @@ class Supervisor:
             start_new_session=True,
         )
         node.starts += 1
-        self._write_cluster()
-        passing_on = asyncio.create_task(self._pass_on(node, process))
-        ended = asyncio.create_task(process.wait())
+        self._write_cluster_file()
+        output_task = asyncio.create_task(self._forward_output(node, process))
+        exited = asyncio.create_task(process.wait())
         stopping = asyncio.create_task(self._stopping.wait())
-        await asyncio.wait([ended, stopping], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([exited, stopping], return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
-        if not ended.done():
+        if not exited.done():
             await self._stop(node.name, process)
-        await asyncio.wait([passing_on, ended])
-        passing_on.result()
+        await asyncio.wait([output_task, exited])
+        output_task.result()
         node.process = None
         if not self._stopping.is_set():
-            self._write_cluster()
-        return ended.result()
+            self._write_cluster_file()
+        return exited.result()
 
     async def _stop(self, name: str, process: Process) -> None:
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
         try:
-            await asyncio.wait_for(process.wait(), STOP_S)
+            await asyncio.wait_for(process.wait(), STOP_TIMEOUT_S)
         except TimeoutError:
-            self._say(f"{name} did not stop within {STOP_S:g} s: killed")
+            self._log(f"{name} did not stop within {STOP_TIMEOUT_S:g} s: killed")
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
 
@@ -223,7 +223,7 @@ class Supervisor:
             "--log-format", "console", "--log-level", self._options.log_level, "--with-parent", *admin_key,
         ]  # fmt: skip
 
-    async def _pass_on(self, node: _Node, process: Process) -> None:
+    async def _forward_output(self, node: _Node, process: Process) -> None:
         """Print each line of a child's output, prefixed with its name."""
         assert process.stdout is not None, "stdout must be a pipe"
         rest = b""
@@ -232,11 +232,11 @@ class Supervisor:
             if len(rest) > _LINE_BYTES_MAX:
                 lines, rest = [*lines, rest], b""
             for line in lines:
-                self._pass_on_line(node, line)
+                self._forward_line(node, line)
         if rest:
-            self._pass_on_line(node, rest)
+            self._forward_line(node, rest)
 
-    def _pass_on_line(self, node: _Node, line: bytes) -> None:
+    def _forward_line(self, node: _Node, line: bytes) -> None:
         text = line.decode(errors="replace")
         if text.startswith("error ["):
             node.last_error = text.removeprefix("error ")
@@ -248,7 +248,7 @@ class Supervisor:
         """Print connection instructions once the cluster is ready, ignoring any other cluster on the same ports."""
         while not self.cluster_id:  # noqa: ASYNC110  # written by the child processes
             await asyncio.sleep(_LEADER_POLL_S)
-        self._write_cluster()
+        self._write_cluster_file()
         async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
             while True:
                 try:
@@ -257,16 +257,16 @@ class Supervisor:
                         break
                 except KvError as error:
                     if error.code == "unauthenticated":
-                        self._say(f"{len(self._nodes)} nodes; data in {self._path}")
-                        self._say(f"this cluster requires an access key: set {VARIABLES[0]} to a key's URL")
+                        self._log(f"{len(self._nodes)} nodes; data in {self._path}")
+                        self._log(f"this cluster requires an access key: set {VARIABLES[0]} to a key's URL")
                         return
                     # Not ready: no node is listening, there is no leader, or another cluster holds the ports.
                 await asyncio.sleep(_LEADER_POLL_S)
-        self._say(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
-        self._say("to connect from another terminal, run:")
+        self._log(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
+        self._log("to connect from another terminal, run:")
         self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
 
-    def _write_cluster(self) -> None:
+    def _write_cluster_file(self) -> None:
         """Write `cluster.json`, if the cluster is bootstrapped."""
         if not self.cluster_id:
             return
@@ -288,19 +288,19 @@ class Supervisor:
         }
         SystemFiles().replace(str(self._path / "cluster.json"), json.dumps(document, indent=2).encode() + b"\n")
 
-    def _signalled(self) -> None:
+    def _on_signal(self) -> None:
         if self._stopping.is_set():
-            self._say("stopping immediately")
+            self._log("stopping immediately")
             for node in self._nodes:
                 if node.process is not None:
                     with contextlib.suppress(ProcessLookupError):
                         node.process.kill()
         else:
-            self._say("stopping; press Ctrl-C again to stop immediately")
+            self._log("stopping; press Ctrl-C again to stop immediately")
             self._exit_code = 0
             self._stopping.set()
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         self._print("dev", text)
 
     def _print(self, name: str, text: str) -> None:
@@ -309,7 +309,7 @@ class Supervisor:
     def _write(self, line: str) -> None:
         # Drop output that cannot be written, because the cluster must survive a full disk.
         with contextlib.suppress(OutputLost):
-            say(line)
+            echo(line)
             check_output()
 
 
@@ -319,7 +319,7 @@ def run_dev(options: DevOptions) -> int:
     return asyncio.run(Supervisor(options).run())
 
 
-def _kept_token(path: Path) -> str:
+def _load_or_create_token(path: Path) -> str:
     """Return the cluster token, generating it on first use. Raises `StartupError` if its file is not private."""
     try:
         with open(path, "x", opener=private) as file:
@@ -331,5 +331,5 @@ def _kept_token(path: Path) -> str:
         return path.read_text().strip()
 
 
-def _describe(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"

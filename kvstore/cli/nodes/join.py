@@ -11,7 +11,7 @@ import msgspec
 
 import kvstore
 from kvstore.cli.nodes.serve import serve
-from kvstore.cli.shared.text import Report, progress
+from kvstore.cli.shared.text import ProgressCallback, progress
 from kvstore.client.admin.members import newest_status
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
@@ -25,9 +25,9 @@ from kvstore.system.env import Log, SystemFiles
 
 _POLL_S = 0.1
 # Generous, because a large, busy store must first transfer a snapshot of many gigabytes.
-CATCH_UP_S = 3600.0
+CATCH_UP_TIMEOUT_S = 3600.0
 # Warn after this long without progress. A leader that can reach the node sends data far more often.
-_SILENT_S = 10.0
+_STALL_WARNING_S = 10.0
 
 
 def join(
@@ -40,14 +40,14 @@ def join(
     parent_pipe: bool = False,
 ) -> None:
     """Add this node to the cluster at `endpoints`, and serve until it is stopped."""
-    status = asyncio.run(_ask(endpoints, timeout_s, options))
+    status = asyncio.run(_fetch_status(endpoints, timeout_s, options))
     if status.cluster_version > versions.VERSION:
         raise StartupError(
             f"the cluster is at version {status.cluster_version}, but this release supports only versions up to "
             f"{versions.VERSION}: upgrade kvstore before joining; nothing was changed",
             code="data_format_newer",
         )
-    _check(options, status)
+    _check_can_join(options, status)
     others = tuple(member for member in status.members if member.name != options.name)
     options = msgspec.structs.replace(options, cluster_id=status.cluster_id, ancestors=status.ancestors, members=others)
 
@@ -55,10 +55,10 @@ def join(
         async with _connect(endpoints, timeout_s, options, status.cluster_id) as client:
             await _become_member(client, node, log, stay_learner)
 
-    serve(options, log, when_serving=become_member, parent_pipe=parent_pipe)
+    serve(options, log, on_ready=become_member, parent_pipe=parent_pipe)
 
 
-async def _ask(endpoints: str, timeout_s: float, options: ServerOptions) -> NodeStatus:
+async def _fetch_status(endpoints: str, timeout_s: float, options: ServerOptions) -> NodeStatus:
     async with _connect(endpoints, timeout_s, options) as client:
         return await newest_status(client)
 
@@ -72,12 +72,12 @@ def _connect(endpoints: str, timeout_s: float, options: ServerOptions, cluster_i
     return kvstore.connect(endpoints, timeout_s=timeout_s, cluster_id=cluster_id, ca=ca)
 
 
-def _check(options: ServerOptions, status: NodeStatus) -> None:
+def _check_can_join(options: ServerOptions, status: NodeStatus) -> None:
     """Raise `KvError` if the cluster would reject this node, before its data directory is permanently claimed."""
     if status.members and not any(member.peer_address for member in status.members):
         raise Refused("a node can join only with the URL of an admin key: nothing was changed", code="access_denied")
     meta = meta_of(SystemFiles(), options.data_dir)
-    if meta is None and _find(status.members, options.name) is not None:
+    if meta is None and _find_member(status.members, options.name) is not None:
         raise StartupError(
             f"the cluster already has a member {options.name}, and {options.data_dir} is not its directory: choose "
             f"another name, or run `kvstore leave {options.name}` first; nothing was changed",
@@ -90,23 +90,23 @@ def _check(options: ServerOptions, status: NodeStatus) -> None:
             code="data_dir_mismatch",
         )
     others = Configuration.of(member for member in status.members if member.name != options.name)
-    others.add_learner(_as_member(options, "not-known-yet"))
+    others.add_learner(_local_member(options, "not-known-yet"))
 
 
-def _as_member(options: ServerOptions, node_id: str) -> Member:
+def _local_member(options: ServerOptions, node_id: str) -> Member:
     peer_address = options.peer_advertise or options.peer_listen
     return Member(options.name, peer_address, options.client_advertise or options.client_listen, node_id, False)
 
 
 async def _become_member(client: Client, node: ServerNode, log: Log, stay_learner: bool) -> None:
     options = node.options
-    member = _find(await _members(client), options.name)
+    member = _find_member(await _fetch_members(client), options.name)
     if member is None:
-        new = _as_member(options, node.raft.node_id)
+        local = _local_member(options, node.raft.node_id)
         members = await client.member_add(
-            new.name, new.peer_address, new.client_address, new.node_id, options.cluster_id
+            local.name, local.peer_address, local.client_address, local.node_id, options.cluster_id
         )
-        member = _find(members, options.name)
+        member = _find_member(members, options.name)
         log.info("added as a learner", name=options.name)
     if member is not None and member.node_id != node.raft.node_id:
         raise StartupError(
@@ -120,20 +120,20 @@ async def _become_member(client: Client, node: ServerNode, log: Log, stay_learne
 
 
 async def _catch_up(
-    client: Client, node: ServerNode, member: Member | None, log: Log, report: Report, stay_learner: bool
+    client: Client, node: ServerNode, member: Member | None, log: Log, report: ProgressCallback, stay_learner: bool
 ) -> None:
     name = node.options.name
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + CATCH_UP_S
-    so_far, warn_at = (0, 0, 0, 0), loop.time() + _SILENT_S
+    deadline = loop.time() + CATCH_UP_TIMEOUT_S
+    position, warn_at = (0, 0, 0, 0), loop.time() + _STALL_WARNING_S
     while member is None or not member.voter:
         if loop.time() > deadline:
-            raise Unavailable(f"{name} did not catch up within {CATCH_UP_S:.0f} s; it stays a learner")
+            raise Unavailable(f"{name} did not catch up within {CATCH_UP_TIMEOUT_S:.0f} s; it stays a learner")
         try:
-            if await _caught_up(client, node, report):
+            if await _is_caught_up(client, node, report):
                 if stay_learner:
                     return
-                member = _find(await client.member_promote(name), name)
+                member = _find_member(await client.member_promote(name), name)
                 continue
         except Refused as error:
             if error.code == "not_learner":  # an earlier attempt succeeded
@@ -144,14 +144,14 @@ async def _catch_up(
             raise
         except KvError as error:
             log.warning("not promoted yet", code=error.code, message=error.message)
-            member = _find(await _members(client), name) or member
+            member = _find_member(await _fetch_members(client), name) or member
         raft = node.raft.status()
-        before, so_far = so_far, (raft.last_index, raft.applied_index, *raft.receiving_bytes)
-        if so_far != before:
-            warn_at = loop.time() + _SILENT_S
+        previous, position = position, (raft.last_index, raft.applied_index, *raft.receiving_bytes)
+        if position != previous:
+            warn_at = loop.time() + _STALL_WARNING_S
         elif loop.time() >= warn_at:
-            warn_at = loop.time() + _SILENT_S
-            address = _as_member(node.options, "").peer_address
+            warn_at = loop.time() + _STALL_WARNING_S
+            address = _local_member(node.options, "").peer_address
             log.warning(
                 "not receiving data",
                 message=f"check that the other nodes can reach this one at {address} (--advertise)",
@@ -159,7 +159,7 @@ async def _catch_up(
         await asyncio.sleep(_POLL_S)
 
 
-async def _caught_up(client: Client, node: ServerNode, report: Report) -> bool:
+async def _is_caught_up(client: Client, node: ServerNode, report: ProgressCallback) -> bool:
     leader = await client.status()
     applied = node.status().applied_index
     received, size = node.raft.status().receiving_bytes
@@ -170,9 +170,9 @@ async def _caught_up(client: Client, node: ServerNode, report: Report) -> bool:
     return applied >= leader.commit_index
 
 
-async def _members(client: Client) -> tuple[Member, ...]:
+async def _fetch_members(client: Client) -> tuple[Member, ...]:
     return (await client.status()).members
 
 
-def _find(members: tuple[Member, ...], name: str) -> Member | None:
+def _find_member(members: tuple[Member, ...], name: str) -> Member | None:
     return next((member for member in members if member.name == name), None)

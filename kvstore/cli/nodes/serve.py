@@ -30,7 +30,7 @@ from kvstore.system.env import Environment, Log, LoopScheduler, system_environme
 SWITCH_INTERVAL_S = 0.0001
 
 EnvironmentFactory = Callable[[asyncio.AbstractEventLoop], Environment]
-WhenServing = Callable[[ServerNode], Awaitable[None]]
+ReadyCallback = Callable[[ServerNode], Awaitable[None]]
 
 
 async def run_node(
@@ -38,7 +38,7 @@ async def run_node(
     log: Log,
     *,
     environment_factory: EnvironmentFactory = system_environment,
-    when_serving: WhenServing | None = None,
+    on_ready: ReadyCallback | None = None,
     parent_pipe: bool = False,
 ) -> None:
     """Run a node until it receives a signal or hits a fatal error.
@@ -49,45 +49,45 @@ async def run_node(
     Raises `StartupError` if the node cannot start or was removed from its cluster, and `InternalError` on a bug.
     """
     loop = asyncio.get_running_loop()
-    ending: asyncio.Future[KvError | None] = loop.create_future()
+    shutdown: asyncio.Future[KvError | None] = loop.create_future()
 
-    def end(error: KvError | None) -> None:
-        if not ending.done():
-            ending.set_result(error)
+    def request_shutdown(error: KvError | None) -> None:
+        if not shutdown.done():
+            shutdown.set_result(error)
 
-    def signalled(number: int) -> None:
-        if ending.done():
-            log.warning("stopping immediately", signal=signal.Signals(number).name)
-            os._exit(128 + number)
-        log.info("stopping", signal=signal.Signals(number).name)
-        end(None)
+    def on_signal(signum: int) -> None:
+        if shutdown.done():
+            log.warning("stopping immediately", signal=signal.Signals(signum).name)
+            os._exit(128 + signum)
+        log.info("stopping", signal=signal.Signals(signum).name)
+        request_shutdown(None)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, signalled, int(number))
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, on_signal, int(signum))
     if parent_pipe:
-        loop.add_reader(sys.stdin.fileno(), _parent_gone, loop, end)
+        loop.add_reader(sys.stdin.fileno(), _check_parent_pipe, loop, request_shutdown)
 
-    def failed(error: KvError) -> None:
+    def on_fatal(error: KvError) -> None:
         # A node with a failed disk can still serve local reads.
         if error.code != "storage_failed":
-            end(error)
+            request_shutdown(error)
 
     env = environment_factory(loop)
     node = build_node(options, env, log)
-    node.on_fatal = failed
-    node.on_recovered = _freeze
+    node.on_fatal = on_fatal
+    node.on_recovered = _freeze_gc
     try:
-        starting = asyncio.ensure_future(node.start())
-        either: list[asyncio.Future[Any]] = [starting, ending]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        startup = asyncio.ensure_future(node.start())
+        startup_or_shutdown: list[asyncio.Future[Any]] = [startup, shutdown]
+        await asyncio.wait(startup_or_shutdown, return_when=asyncio.FIRST_COMPLETED)
         if node.bootstrap is not None or node.repair is not None:  # signalled during a phase that may never finish
-            starting.cancel()
-        await asyncio.wait([starting])
-        if starting.cancelled():
+            startup.cancel()
+        await asyncio.wait([startup])
+        if startup.cancelled():
             log.info("stopped")
             return
-        starting.result()
-        _freeze()
+        startup.result()
+        _freeze_gc()
         log.info(
             "serving",
             peers=options.peer_listen,
@@ -95,23 +95,23 @@ async def run_node(
             cluster_id=node.options.cluster_id,
             pid=os.getpid(),
         )
-        beside = asyncio.ensure_future(when_serving(node)) if when_serving is not None else None
-        awaited: list[asyncio.Future[Any]] = [ending] if beside is None else [ending, beside]
-        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
-        if beside is not None and beside.done() and beside.exception() is None:
-            await ending
+        ready_task = asyncio.ensure_future(on_ready(node)) if on_ready is not None else None
+        waiters: list[asyncio.Future[Any]] = [shutdown] if ready_task is None else [shutdown, ready_task]
+        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        if ready_task is not None and ready_task.done() and ready_task.exception() is None:
+            await shutdown
         await node.stop()
-        if beside is not None:
-            beside.cancel()
-            await asyncio.wait([beside])
-            if not beside.cancelled():
-                beside.result()
+        if ready_task is not None:
+            ready_task.cancel()
+            await asyncio.wait([ready_task])
+            if not ready_task.cancelled():
+                ready_task.result()
     finally:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            loop.remove_signal_handler(signum)
         if isinstance(env.scheduler, LoopScheduler):
             env.scheduler.close()
-    error = ending.result() if ending.done() else None
+    error = shutdown.result() if shutdown.done() else None
     if error is not None:
         raise error
     log.info("stopped")
@@ -122,36 +122,36 @@ def serve(
     log: Log,
     *,
     environment_factory: EnvironmentFactory = system_environment,
-    when_serving: WhenServing | None = None,
+    on_ready: ReadyCallback | None = None,
     parent_pipe: bool = False,
 ) -> None:
     """Configure the process and run a node, on uvloop if it is installed."""
     raise_limit()
-    make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with suppress(ModuleNotFoundError):  # uvloop is not available on every platform
-        make_loop = import_module("uvloop").new_event_loop
+        loop_factory = import_module("uvloop").new_event_loop
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)
-    with asyncio.Runner(loop_factory=make_loop) as runner:
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(
             run_node(
                 options,
                 log,
                 environment_factory=environment_factory,
-                when_serving=when_serving,
+                on_ready=on_ready,
                 parent_pipe=parent_pipe,
             )
         )
 
 
-def _freeze() -> None:
+def _freeze_gc() -> None:
     """Collect garbage, then exclude the survivors from future collections, as they live as long as the node."""
     gc.unfreeze()
     gc.collect()
     gc.freeze()
 
 
-def _parent_gone(loop: asyncio.AbstractEventLoop, end: Callable[[KvError | None], None]) -> None:
+def _check_parent_pipe(loop: asyncio.AbstractEventLoop, request_shutdown: Callable[[KvError | None], None]) -> None:
     if not os.read(sys.stdin.fileno(), 4096):
         loop.remove_reader(sys.stdin.fileno())
-        end(None)
+        request_shutdown(None)

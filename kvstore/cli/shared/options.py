@@ -30,7 +30,7 @@ REDIS_ADDRESS = "127.0.0.1:6379"
 BYTES = click.UNPROCESSED
 
 # No character accepted here may be used as a short option, because the two would be ambiguous.
-_NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
+_NEGATIVE_NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
 
 
 class DataCommand(click.Command):
@@ -58,12 +58,12 @@ class DataCommand(click.Command):
             if self._rest_after and len(data) == self._rest_after:
                 break
             arg = rest.popleft()
-            follows_first = bool(data) and len(data) == self._dashes_after
-            if arg == "--" and (rest or not follows_first):
+            allows_dash = bool(data) and len(data) == self._dashes_after
+            if arg == "--" and (rest or not allows_dash):
                 break
             name = arg.partition("=")[0] if arg.startswith("--") else arg[:2]
-            is_data = follows_first and not (arg.startswith("--") and name in known)
-            if len(arg) < 2 or arg[0] != "-" or _NUMBER.fullmatch(arg) or is_data:
+            is_data = allows_dash and not (arg.startswith("--") and name in known)
+            if len(arg) < 2 or arg[0] != "-" or _NEGATIVE_NUMBER.fullmatch(arg) or is_data:
                 data.append(arg)
                 continue
             if data and arg in ctx.help_option_names:
@@ -92,12 +92,12 @@ class Size(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        matched = re.fullmatch(r"([0-9]{1,18})\s*([A-Za-z]*)", value.strip())
-        if matched is None or matched[2].lower() not in self._UNITS:
+        match = re.fullmatch(r"([0-9]{1,18})\s*([A-Za-z]*)", value.strip())
+        if match is None or match[2].lower() not in self._UNITS:
             self.fail(
                 f"{value!r} is not a size; use a number of bytes, or a number with KiB, MiB, GiB or TiB", param, ctx
             )
-        return int(matched[1]) * self._UNITS[matched[2].lower()]
+        return int(match[1]) * self._UNITS[match[2].lower()]
 
 
 class Number(click.ParamType[float]):
@@ -106,19 +106,19 @@ class Number(click.ParamType[float]):
     name = "number"
     _parse: Callable[[Any], float] = float
 
-    def __init__(self, least: float | None = None, most: float | None = None) -> None:
-        self._least = least
-        self._most = most
+    def __init__(self, minimum: float | None = None, maximum: float | None = None) -> None:
+        self._minimum = minimum
+        self._maximum = maximum
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
             number = self._parse(value)
         except ValueError:
             self.fail(f"{value!r} is not a valid {self.name}", param, ctx)
-        if self._least is not None and not number >= self._least:  # negated in order to reject NaN
-            self.fail(f"{number} is too small; the smallest value is {self._least}", param, ctx)
-        if self._most is not None and number > self._most:
-            self.fail(f"{number} is too large; the largest value is {self._most}", param, ctx)
+        if self._minimum is not None and not number >= self._minimum:  # negated in order to reject NaN
+            self.fail(f"{number} is too small; the smallest value is {self._minimum}", param, ctx)
+        if self._maximum is not None and number > self._maximum:
+            self.fail(f"{number} is too large; the largest value is {self._maximum}", param, ctx)
         return number
 
 
@@ -128,8 +128,8 @@ class Integer(Number):
     name = "integer"
     _parse = int
 
-    def __init__(self, least: int = INT64_MIN, most: int = INT64_MAX) -> None:
-        super().__init__(least, most)
+    def __init__(self, minimum: int = INT64_MIN, maximum: int = INT64_MAX) -> None:
+        super().__init__(minimum, maximum)
 
 
 class AbsolutePath(click.Path):
@@ -169,7 +169,7 @@ class NodeName(Text):
     name = "name"
 
 
-def refuse_broken_text(command: click.Command) -> click.Command:
+def require_utf8(command: click.Command) -> click.Command:
     """Apply `Text` to every plain string parameter of a command and its subcommands, and return the command.
 
     The arguments of a `DataCommand` are exempt, because keys and values may contain any bytes.
@@ -177,8 +177,8 @@ def refuse_broken_text(command: click.Command) -> click.Command:
     for param in command.params:
         if param.type is click.STRING and not (isinstance(command, DataCommand) and isinstance(param, click.Argument)):
             param.type = Text()
-    for below in command.commands.values() if isinstance(command, click.Group) else ():
-        refuse_broken_text(below)
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        require_utf8(subcommand)
     return command
 
 
@@ -195,12 +195,12 @@ class Connection:
         except ValueError as error:
             raise click.UsageError(f"--endpoints: {error}") from None
 
-    def call(self, use: Callable[[Client], Awaitable[T]]) -> T:
+    def call(self, func: Callable[[Client], Awaitable[T]]) -> T:
         """Run `func` with a new client on a new event loop, then close the client."""
 
         async def with_client() -> T:
             async with self.client() as client:
-                return await use(client)
+                return await func(client)
 
         return asyncio.run(with_client())
 

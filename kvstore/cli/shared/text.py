@@ -28,17 +28,17 @@ from kvstore.protocol.model import Record
 # Unicode categories to escape: control and format characters (Cc, Cf), including escape sequences and bidirectional
 # overrides; line separators (Zl, Zp); and surrogates (Cs), which represent undecodable bytes. The two joiners are
 # exempt, because Persian, Hindi and emoji need them.
-_STEERING = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
+_UNSAFE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 _JOINERS = "\u200c\u200d"
-_NOT_ASCII_TEXT = re.compile(r"[^ -~]")
+_NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
 _KEY_FIELDS = frozenset({"key", "keys", "prefix", "read", "write", "append"})
 _ERASE_LINE = "\r\x1b[K"
 # The exit codes.
 REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4, 5, 70, 130
 
 
-class Report(Protocol):
-    def __call__(self, done: int, total: int, what: str = "") -> None:
+class ProgressCallback(Protocol):
+    def __call__(self, done: int, total: int, label: str = "") -> None:
         """Report progress. `total` is 0 if unknown, and `label` overrides the initial label."""
 
 
@@ -92,14 +92,14 @@ def to_key(text: str, encoding: str) -> bytes:
         raise click.BadParameter(str(error)) from None
 
 
-def key_for_people(key: bytes, encoding: str) -> str:
+def format_key(key: bytes, encoding: str) -> str:
     """Format a key for display, in a form that `to_key` can parse."""
     return show_key(key) if encoding == "utf8" else to_text(key, encoding)[0]
 
 
 def _key_to_text(key: bytes, encoding: str) -> tuple[str, str]:
     """Convert a key like `to_text`, except that with UTF-8 a tuple keeps its display form and encoding "tuple"."""
-    text = key_for_people(key, encoding)
+    text = format_key(key, encoding)
     return (text, "tuple") if text.startswith("(") else to_text(key, encoding)
 
 
@@ -115,43 +115,43 @@ def to_text(data: bytes, encoding: str) -> tuple[str, str]:
     return base64.b64encode(data).decode(), "base64"
 
 
-def for_people(data: bytes, encoding: str) -> str:
+def format_bytes(data: bytes, encoding: str) -> str:
     r"""Format bytes for display, escaping invalid UTF-8 as \xff."""
     return data.decode("utf-8", "backslashreplace") if encoding == "utf8" else to_text(data, encoding)[0]
 
 
-def shown(text: str, keep: str = "") -> str:
+def escape_controls(text: str, keep: str = "") -> str:
     r"""Replace terminal control characters with escapes such as \x1b or \n, except for those in `keep`."""
 
-    def escaped(found: re.Match[str]) -> str:
-        character = found[0]
-        if character in keep or character in _JOINERS or unicodedata.category(character) not in _STEERING:
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        if character in keep or character in _JOINERS or unicodedata.category(character) not in _UNSAFE_CATEGORIES:
             return character
         return character.encode("unicode_escape").decode()
 
     if text.isprintable():
         return text
-    return _NOT_ASCII_TEXT.sub(escaped, text)
+    return _NOT_PRINTABLE_ASCII.sub(escape, text)
 
 
-def say(text: str, *, head: str = "", err: bool = False, keep: str = "") -> None:
+def echo(text: str, *, prefix: str = "", err: bool = False, keep: str = "") -> None:
     """Print `prefix` verbatim, so that it can be styled, followed by `escape_controls(text, keep)`.
 
     Write errors are deferred until `check_output`.
     """
-    _print(head + shown(text, keep), err=err)
+    _print(prefix + escape_controls(text, keep), err=err)
 
 
 def write_bytes(data: bytes) -> None:
     """Write raw bytes to standard output, without a trailing newline."""
-    _print(data, end=False)
+    _print(data, newline=False)
 
 
-def _print(data: str | bytes, *, err: bool = False, end: bool = True) -> None:
+def _print(data: str | bytes, *, err: bool = False, newline: bool = True) -> None:
     if is_output_lost() and not err:
         return  # further output would hide that a part is missing
     try:
-        click.echo(data, nl=end, err=err, color=False if os.environ.get("NO_COLOR") else None)
+        click.echo(data, nl=newline, err=err, color=False if os.environ.get("NO_COLOR") else None)
     except OSError as error:
         if not err:  # there is nowhere to report a failure of standard error
             _Output.failure = error
@@ -178,18 +178,18 @@ def as_json(data: object, encoding: str = "utf8", field: str = "") -> Any:
     return document
 
 
-def print_json(document: Any, *, on_one_line: bool = False) -> None:
+def print_json(document: Any, *, compact: bool = False) -> None:
     """Print a JSON document, using JSON escapes for terminal control characters."""
 
-    def escaped(found: re.Match[str]) -> str:
-        character = found[0]
-        if character == "\n" or shown(character) == character:
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        if character == "\n" or escape_controls(character) == character:
             return character
         utf16 = character.encode("utf-16-be", "surrogatepass").hex()
         return re.sub("(.{4})", r"\\u\1", utf16)
 
-    text = json.dumps(document, ensure_ascii=False, indent=None if on_one_line else 2)
-    _print(_NOT_ASCII_TEXT.sub(escaped, text))
+    text = json.dumps(document, ensure_ascii=False, indent=None if compact else 2)
+    _print(_NOT_PRINTABLE_ASCII.sub(escape, text))
 
 
 def print_result(output: str, document: Any, *lines: str) -> None:
@@ -198,7 +198,7 @@ def print_result(output: str, document: Any, *lines: str) -> None:
         print_json(document)
     else:
         for line in lines:
-            say(line)
+            echo(line)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -206,30 +206,30 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
 
     The last column is free text, which is not padded and may wrap. It is omitted if it is empty and does not fit.
     """
-    cells = [[shown(cell) for cell in row] for row in rows]
-    widths = [max(map(_columns_of, column)) for column in zip(columns, *cells, strict=True)]
+    cells = [[escape_controls(cell) for cell in row] for row in rows]
+    widths = [max(map(_display_width, column)) for column in zip(columns, *cells, strict=True)]
     needed = sum(width + 2 for width in widths[:-1]) + len(columns[-1])
-    room = shutil.get_terminal_size().columns if sys.stdout.isatty() else needed
-    if needed > room and cells and not any(row[-1] for row in cells):
+    available = shutil.get_terminal_size().columns if sys.stdout.isatty() else needed
+    if needed > available and cells and not any(row[-1] for row in cells):
         needed -= len(columns[-1]) + 2
         columns = (*columns[:-1], "")
-    if needed > room:
+    if needed > available:
         name_width = max(map(len, columns))
         blocks = (
-            "\n".join(_padded(name, name_width) + cell for name, cell in zip(columns, row, strict=True) if cell)
+            "\n".join(_pad(name, name_width) + cell for name, cell in zip(columns, row, strict=True) if cell)
             for row in cells
         )
         _print("\n\n".join(blocks))
         return
-    lines = ("".join(map(_padded, row[:-1], widths)) + row[-1] for row in (list(columns), *cells))
+    lines = ("".join(map(_pad, row[:-1], widths)) + row[-1] for row in (list(columns), *cells))
     _print("\n".join(line.rstrip() for line in lines))
 
 
-def _padded(text: str, width: int) -> str:
-    return text + " " * (width - _columns_of(text) + 2)
+def _pad(text: str, width: int) -> str:
+    return text + " " * (width - _display_width(text) + 2)
 
 
-def _columns_of(text: str) -> int:
+def _display_width(text: str) -> int:
     """Return the width of a string in terminal columns."""
     if text.isascii():
         return len(text)
@@ -244,23 +244,23 @@ def print_records(records: Iterable[Record], encoding: str) -> None:
     print_table(
         ("key", "revision", "version", "value"),
         [
-            (key_for_people(r.key, encoding), str(r.mod_revision), str(r.version), for_people(r.value, encoding))
+            (format_key(r.key, encoding), str(r.mod_revision), str(r.version), format_bytes(r.value, encoding))
             for r in records
         ],
     )
 
 
 @contextmanager
-def progress(what: str) -> Iterator[Report]:
+def progress(label: str) -> Iterator[ProgressCallback]:
     """Show a transient progress line on standard error, if it is a terminal."""
 
-    def report(done: int, total: int, what: str = what) -> None:
+    def report(done: int, total: int, label: str = label) -> None:
         if sys.stderr.isatty():
             of_total = f" of {total:,}" if total else ""
-            click.echo(f"{_ERASE_LINE}{shown(what)}: {done:,}{of_total}", err=True, nl=False)
+            click.echo(f"{_ERASE_LINE}{escape_controls(label)}: {done:,}{of_total}", err=True, nl=False)
 
     if sys.stderr.isatty():
-        click.echo(f"{shown(what)} …", err=True, nl=False)
+        click.echo(f"{escape_controls(label)} …", err=True, nl=False)
     try:
         yield report
     finally:

@@ -17,13 +17,13 @@ _COMPILED_US, _COMPARISONS_PER_US = 8, 1024
 def matcher(view: View, text: bytes) -> Callable[[bytes], object]:
     """Return a function that tells whether a name fits the pattern. The work counts in the budget of the request."""
     view.spend(len(text))  # even if the pattern is cached, because another replica may not have it
-    view.work.spend_at_once(len(text) * _COMPILED_US)
+    view.work.spend_atomic(len(text) * _COMPILED_US)
     fullmatch = pattern(text).fullmatch
 
     def fits(name: bytes) -> object:
         if steps := len(text) * len(name) // _COMPARISONS_PER_STEP:
             view.spend(steps)
-        view.work.spend_at_once(1 + len(name) * (len(text) + 16) // _COMPARISONS_PER_US)
+        view.work.spend_atomic(1 + len(name) * (len(text) + 16) // _COMPARISONS_PER_US)
         return fullmatch(name)
 
     return fits

@@ -336,7 +336,7 @@ def time(db: Database, args: Args) -> Reply:
         raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
     # Rate limiters use the time as a member of a set. So the calls of one entry or batch get different times.
     work = shared.view.work
-    microseconds = min(work.times_told, 999)
-    work.times_told += 1
+    microseconds = min(work.clock_reads, 999)
+    work.clock_reads += 1
     seconds, milliseconds = divmod(db.now_ms, 1000)
     return [b"%d" % seconds, b"%d" % (1000 * milliseconds + microseconds)]

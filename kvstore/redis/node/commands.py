@@ -521,7 +521,7 @@ class _Records:
         size_bytes = sum(map(len, writes)) + sum(map(len, filter(None, writes.values())))
         stored_bytes = size_bytes + sum(map(len, filter(None, self._before.values())))
         if stored_bytes >= _STORED_BYTES_PER_US:
-            self.work.spend_at_once(stored_bytes // _STORED_BYTES_PER_US)
+            self.work.spend_atomic(stored_bytes // _STORED_BYTES_PER_US)
         view.budget.written_bytes += size_bytes
         view.write(writes, self._before)
 

@@ -439,7 +439,7 @@ class _Connection(asyncio.Protocol):
 
     def _waits_for_time(self) -> bool:
         """Return True if the key of this connection has to wait. Then read no more, until `go_on` is called."""
-        if not self._listener.time.waits_to_receive(self._account, self.go_on):
+        if not self._listener.time.must_wait_to_receive(self._account, self.go_on):
             return False
         self._is_held = True
         self.update_reading()
@@ -482,7 +482,7 @@ class _Connection(asyncio.Protocol):
             if listener.left_us <= 0:
                 self._wait_for_loop()
                 return
-            if listener.time.waits_to_receive(self._account, self.go_on):
+            if listener.time.must_wait_to_receive(self._account, self.go_on):
                 return
             began = listener.now()
             postponed.popleft()()

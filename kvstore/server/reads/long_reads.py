@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvstore import work
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.shares import ADMINS, LOOK_S, TimeShares
+from kvstore.shares import ADMINS, THROTTLE_CHECK_S, TimeShares
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.work import Slices, TooMuchWork
@@ -85,10 +85,10 @@ class LongReads:
             if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
             self._is_due = True
-            self._env.scheduler.call_later(LOOK_S, self._run_slice)
+            self._env.scheduler.call_later(THROTTLE_CHECK_S, self._run_slice)
             return False
         for connection, queue in queues.items():
-            if not time.waits(queue[0].caller, self._schedule):
+            if not time.must_wait(queue[0].caller, self._schedule):
                 if connection is not next(iter(queues)):
                     self._queues = {connection: queue} | queues
                 return True

@@ -221,7 +221,7 @@ class Reads:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
-            if time.waiting and time.waits(read.account, self._release):
+            if time.waiting and time.must_wait(read.account, self._release):
                 self._held.append(read)
                 continue
             self._usage.add(read.caller, -1)

@@ -691,7 +691,7 @@ class WatchHub:
         if not watcher.waits_for_room:
             watcher.waits_for_room = True
             watcher.admits = ADMITTED_FIRST
-            if not self._time.waits(watcher.account, partial(self._admit_more, watcher)):
+            if not self._time.must_wait(watcher.account, partial(self._admit_more, watcher)):
                 watcher.connection.postpone(lambda: self._admit(watcher))
 
     @in_order

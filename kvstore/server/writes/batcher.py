@@ -37,7 +37,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.requests.replies import Reply, not_leading, share_used, shutting_down
 from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
-from kvstore.shares import ADMINS, TimeShares, keep_alives_of
+from kvstore.shares import ADMINS, TimeShares, keep_alive_account
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.access.rights import Rights
 from kvstore.state.entries import ProposedEntries
@@ -92,7 +92,7 @@ def _operations_in(request: model.Mutation) -> int:
 def _queue_of(request: model.Mutation, account: int) -> int:
     """Return the queue for a write that this access key has sent (`Access.account`)."""
     kind = type(request)
-    return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
+    return keep_alive_account(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
 
 class _Entry:
@@ -136,7 +136,7 @@ class Batcher:
         self._queues: dict[int, deque[_Entry]] = {}  # by access key. Never empty; the last entry takes new writes
         self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
         self._time = time
-        self._under_way = time.under_way  # entries by caller
+        self._under_way = time.in_flight  # entries by caller
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
@@ -283,7 +283,7 @@ class Batcher:
 
     def _may_go(self, caller: int) -> bool:
         time = self._time
-        return not (time.waits(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
+        return not (time.must_wait(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
 
     def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
         """Join the first entries of these queues, as far as they fit. Returns the entry, and the callers in it."""

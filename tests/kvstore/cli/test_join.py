@@ -47,7 +47,7 @@ class Waiting:
 
 
 async def test_a_join_that_receives_nothing_prints_its_own_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join, "_SILENT_S", 0.0)
+    monkeypatch.setattr(join, "_STALL_WARNING_S", 0.0)
     monkeypatch.setattr(join, "_POLL_S", 0.001)
     node, log = Waiting(), RecordingLog()
     catching_up = asyncio.ensure_future(

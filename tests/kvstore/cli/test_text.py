@@ -20,7 +20,7 @@ import pytest
 from kvstore.cli import cluster
 from kvstore.cli.main import MODULES, cli, run, show_error
 from kvstore.cli.shared.options import Connection
-from kvstore.cli.shared.text import print_json, print_records, print_table, progress, say, shown
+from kvstore.cli.shared.text import echo, escape_controls, print_json, print_records, print_table, progress
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 
@@ -41,8 +41,8 @@ def terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80) -> None:
 
 def test_every_way_to_print_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     raw = HOSTILE.encode("utf-8", "surrogateescape")
-    say(HOSTILE)
-    say(HOSTILE, err=True)
+    echo(HOSTILE)
+    echo(HOSTILE, err=True)
     print_table(("a", "b"), [(HOSTILE, HOSTILE)])
     print_records([model.Record(raw, raw, 1, 1, 1)], "utf8")
     show_error(Refused(HOSTILE))
@@ -66,7 +66,7 @@ def test_json_output_reads_back_unchanged(capsys: pytest.CaptureFixture[str]) ->
 
 def test_ordinary_text_is_printed_unchanged() -> None:
     for text in ("grüße", "Łóżko", "می\u200cخواهم", "12\u00a0€", "\U0001f468\u200d\U0001f469", "C:\\new"):
-        assert shown(text) == text
+        assert escape_controls(text) == text
 
 
 class _Store:

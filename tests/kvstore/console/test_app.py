@@ -11,7 +11,7 @@ from kvstore import Put, StartupError
 from kvstore.cli.main import run
 from kvstore.client.transport.url import parse_cluster
 from kvstore.console import app, sessions
-from kvstore.console.app import serving
+from kvstore.console.app import serve_console
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
 from tests.kvstore.console.visitor import ADMIN, console, one_node, visiting
@@ -84,7 +84,7 @@ async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
 
 async def test_beyond_this_machine_it_needs_tls_and_a_key(tmp_path: Path, pki: Pki) -> None:
     with pytest.raises(StartupError, match="address_not_loopback"):
-        async with serving(Sessions(parse_cluster("127.0.0.1:1")), "0.0.0.0:0"):
+        async with serve_console(Sessions(parse_cluster("127.0.0.1:1")), "0.0.0.0:0"):
             pass
     async with (
         one_node(tmp_path) as cluster,
@@ -103,7 +103,7 @@ async def test_the_certificate_of_the_console_is_shared_only_on_request(tmp_path
         endpoints = parse_cluster(cluster.address, ca=own.ca, certificate=own.certificate)
         for is_shared in (False, True):
             async with (
-                serving(Sessions(endpoints, shares_certificate=is_shared), "127.0.0.1:0") as url,
+                serve_console(Sessions(endpoints, share_certificate=is_shared), "127.0.0.1:0") as url,
                 visiting(url) as visitor,
             ):
                 assert (await visitor.sign_in("")).is_signed_in == is_shared
@@ -123,7 +123,7 @@ def test_wrong_options_are_refused(options: list[str]) -> None:
 async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SESSIONS_MAX", "ATTEMPTS_MAX"):
         monkeypatch.setattr(sessions, name, 2)
-    monkeypatch.setattr(sessions, "SESSIONS_OF_KEY_MAX", 1)
+    monkeypatch.setattr(sessions, "SESSIONS_PER_KEY_MAX", 1)
     async with (
         one_node(tmp_path, admin_key=ALL) as cluster,
         cluster.client("ops") as ops,

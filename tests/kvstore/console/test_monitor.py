@@ -57,11 +57,11 @@ async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Cl
 
 
 async def test_without_a_viewer_the_store_is_not_asked(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "VIEWED_WITHIN_S", 0.05)
+    monkeypatch.setattr(monitoring, "IDLE_TIMEOUT_S", 0.05)
     async with running(store) as monitor:
         for _ in range(2):
             await monitor.changed()
-            await until(lambda: not monitor._looked.is_set())
+            await until(lambda: not monitor._has_viewer.is_set())
 
 
 async def test_the_monitor_needs_an_access_key_but_no_right(tmp_path: Path) -> None:

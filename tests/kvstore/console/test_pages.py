@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import Put, key_bytes, show_key
 from kvstore.console import pages
-from kvstore.console.display import SHOWN_BYTES_MAX, link, shown
+from kvstore.console.display import DISPLAY_BYTES_MAX, format_value, link
 from tests.kvstore.console.visitor import console, one_node, visiting
 
 SCRIPT = "</pre>\"'><script>alert(1)</script>"
@@ -50,9 +50,9 @@ async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monke
 
 
 def test_a_value_is_shown_as_what_it_is_and_within_bounds() -> None:
-    assert shown(b'{"a":[1.10]}')[:2] == ("JSON", '{\n  "a": [\n    1.10\n  ]\n}')
-    assert shown("a\n\u202e\x1b".encode())[:2] == ("Text", "a\n\\u202e\\x1b")
-    assert shown(b"\xffa")[:2] == ("Bytes", f"0000  {'ff 61':47}  .a")
-    assert shown("€".encode() * 100_000).kind == "Text"  # though the cut goes through a character
+    assert format_value(b'{"a":[1.10]}')[:2] == ("JSON", '{\n  "a": [\n    1.10\n  ]\n}')
+    assert format_value("a\n\u202e\x1b".encode())[:2] == ("Text", "a\n\\u202e\\x1b")
+    assert format_value(b"\xffa")[:2] == ("Bytes", f"0000  {'ff 61':47}  .a")
+    assert format_value("€".encode() * 100_000).kind == "Text"  # though the cut goes through a character
     for value in (b"[" * 500 + b"1," * 30_000 + b"1" + b"]" * 500, b"[" * 2000, b"x" * 2**20, b"\xff" * 2**20):
-        assert len(shown(value).text) <= SHOWN_BYTES_MAX
+        assert len(format_value(value).text) <= DISPLAY_BYTES_MAX

@@ -13,7 +13,7 @@ import aiohttp
 from bs4 import BeautifulSoup
 
 from kvstore.client.transport.url import parse_cluster
-from kvstore.console.app import serving
+from kvstore.console.app import serve_console
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
 from tests.kvstore.server.access.test_access import ALL, SECRET, Served, served
@@ -30,7 +30,7 @@ def one_node(path: Path, **changed: Any) -> AbstractAsyncContextManager[Served]:
 
 
 def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
-    return serving(Sessions(parse_cluster(endpoints)), "127.0.0.1:0", **options)
+    return serve_console(Sessions(parse_cluster(endpoints)), "127.0.0.1:0", **options)
 
 
 class Visitor:

@@ -33,7 +33,7 @@ async def test_placing_orders_makes_no_request_to_users_or_its_store(
             to_users.append(line)
         writer.close()
 
-    node = cast(EmbeddedClient, shop.store_of_users)._connector_here.node
+    node = cast(EmbeddedClient, shop.store_of_users)._embedded_connector.node
     assert node is not None
     handle = node.handle
 

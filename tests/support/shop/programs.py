@@ -43,5 +43,5 @@ def as_program(store: kvstore.Client, name: str) -> kvstore.Client:
 
 
 def _client(store: EmbeddedClient, name: str) -> kvstore.Client:
-    connector = EmbeddedConnector(store._connector_here.node)
+    connector = EmbeddedConnector(store._embedded_connector.node)
     return kvstore.Client(("embedded",), connector=connector, credentials=Credentials(name, _SECRET))

@@ -38,5 +38,5 @@ async def wait_for_turn(time: TimeShares, account: Caller) -> None:
     """Wait until `account` is no longer throttled. The caller must not hold resources that other accounts need."""
     while account in time.waiting:
         resumed = asyncio.Event()
-        time.waits(account, resumed.set)
+        time.must_wait(account, resumed.set)
         await resumed.wait()

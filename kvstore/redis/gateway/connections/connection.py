@@ -296,7 +296,9 @@ class Connection(asyncio.Protocol):
             self._time.charge_step(self._account, started_at)
         # Keep reading after a throttled client's first commands, in case it closes before its BLPOP starts.
         may_throttle = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
-        self._update_reading(is_throttled=bool(may_throttle) and self._time.waits(self._account, self._update_reading))
+        self._update_reading(
+            is_throttled=bool(may_throttle) and self._time.must_wait(self._account, self._update_reading)
+        )
 
     def _receive(self, data: bytes) -> None:
         if self.is_closing or self._is_ending:
@@ -597,7 +599,7 @@ class Connection(asyncio.Protocol):
             if self._sent_loading:
                 self._out.append(_AFTER_LOADING * len(queue))
                 queue.clear()
-            elif time.waiting and time.waits(account, self._resume):
+            elif time.waiting and time.must_wait(account, self._resume):
                 self.is_busy = True
             elif work and (work >= _SLICE_WORK_MAX or time.now() - started_at > _SLICE_S):
                 self.is_busy = True

@@ -61,7 +61,7 @@ async def test_a_key_without_the_new_right_is_told_what_it_needs(store: Embedded
     secret = "s" * 32
     await store.access_add("anybody", admin=True)
     await store.access_add("mailer", read=[OLD], write=[OLD, "sent/"], secret=secret)
-    connector = EmbeddedConnector(store._connector_here.node)
+    connector = EmbeddedConnector(store._embedded_connector.node)
     async with kvstore.Client(("embedded",), connector=connector, credentials=Credentials("mailer", secret)) as narrow:
         queue = narrow.queue("mails", int)
         for call in (lambda: queue.put(2), queue.counts, lambda: queue.work(sent)):

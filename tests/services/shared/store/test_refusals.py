@@ -51,7 +51,7 @@ async def test_a_secret_that_is_revoked_before_the_service_has_the_new_one_gives
         await admin.access_add("admin", admin=True)
         file.write_text(f"orders:{await admin.access_add('orders', admin=True)}")
         credentials = parse_cluster(f"kvstore://127.0.0.1:1?insecure=yes&secret_file={file}").credentials
-        connector = EmbeddedConnector(admin._connector_here.node)
+        connector = EmbeddedConnector(admin._embedded_connector.node)
         async with (
             kvstore.Client(("embedded",), connector=connector, credentials=credentials) as store,
             Shop(store, with_users=False) as shop,
