@@ -1,7 +1,7 @@
-// Keeps a page up to date: it loads the page again and again, and applies the differences.
-// So the focus, the scrolling and selected text stay. A hidden tab asks nothing.
+// Refetches the page periodically and patches the DOM, which preserves focus, scroll position and selection.
+// Hidden tabs do not poll.
 
-const EVERY_MS = 1000;
+const INTERVAL_MS = 1000;
 const TIMEOUT_MS = 10000; // the console itself waits at most three seconds for the nodes
 
 function update(old, fresh) {
@@ -12,9 +12,9 @@ function update(old, fresh) {
   }
   for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
-  const olds = [...old.childNodes], freshes = [...fresh.childNodes];
-  freshes.forEach((child, at) => (olds[at] ? update(olds[at], child) : old.append(child)));
-  for (const child of olds.slice(freshes.length)) child.remove();
+  const oldChildren = [...old.childNodes], freshChildren = [...fresh.childNodes];
+  freshChildren.forEach((child, i) => (oldChildren[i] ? update(oldChildren[i], child) : old.append(child)));
+  for (const child of oldChildren.slice(freshChildren.length)) child.remove();
 }
 
 async function refresh() {
@@ -25,6 +25,6 @@ async function refresh() {
 }
 
 for (;;) {
-  await new Promise((done) => setTimeout(done, EVERY_MS));
+  await new Promise((resolve) => setTimeout(resolve, INTERVAL_MS));
   if (!document.hidden) document.getElementById("lost").hidden = await refresh().then(() => true, () => false);
 }
