@@ -303,7 +303,7 @@ def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
         cluster.work(0.012)  # as with 50,000 channels
         return matching.matching_names(*arguments)
 
-    monkeypatch.setattr(pubsub, "fitting", fitting)
+    monkeypatch.setattr(pubsub, "matching_names", fitting)
     gateway = cluster.gateway()
     other, costly = cluster.redis(gateway, "other"), [cluster.redis(gateway, "reader") for _ in range(connections)]
 

@@ -95,7 +95,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
         },
         "Stats": {
             "total_connections_received": stats.logins,
-            "total_commands_processed": sum(calls.run for calls in stats.calls.values()),
+            "total_commands_processed": sum(calls.executed for calls in stats.calls.values()),
             "total_net_input_bytes": stats.received_bytes,
             "total_net_output_bytes": stats.sent_bytes,
             "evicted_keys": 0,
@@ -131,8 +131,8 @@ def _requested_sections(args: Command) -> set[str]:
 
 def _format_command_stats(calls: CommandStats) -> str:
     time_us = calls.time_s * 1e6
-    times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.run):.2f}"
-    return f"calls={calls.run},{times},rejected_calls={calls.rejected},failed_calls={calls.failed}"
+    times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.executed):.2f}"
+    return f"calls={calls.executed},{times},rejected_calls={calls.rejected},failed_calls={calls.failed}"
 
 
 def _format_size(size_bytes: int) -> str:

@@ -58,8 +58,8 @@ class _Pipeline:
         self._connection = connection
         self.parts: list[Part] = []
 
-    def join(self, limit: int) -> None:
-        self.parts += self._connection.join(limit, self._to_part)
+    def extend_batch(self, limit: int) -> None:
+        self.parts += self._connection.extend_batch(limit, self._to_part)
 
     def unbatch(self) -> None:
         self._connection.unbatch()

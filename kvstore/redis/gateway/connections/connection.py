@@ -407,7 +407,7 @@ class Connection(asyncio.Protocol):
         """Run commands that need more than one request to the store."""
         self.backend.runner_for(self.store).run(script_run)
 
-    def join(self, limit: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
+    def extend_batch(self, limit: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
         """Batch up to `limit` queued commands with the current one, and return the result of `prepare` for each.
 
         Stops at the first command for which `prepare` returns None. The next reply must cover the whole batch.
@@ -441,8 +441,8 @@ class Connection(asyncio.Protocol):
         async def run() -> None:
             try:
                 reply = await run_metered(self._time, self._account, coroutine)
-            except CommandError as exc:
-                reply = self.client_error(error(exc.text))
+            except CommandError as failure:
+                reply = self.client_error(error(failure.text))
             except KvError as failure:
                 reply = self.client_error(error_reply(failure))
             except Exception:
@@ -717,8 +717,8 @@ class Connection(asyncio.Protocol):
         initial_bytes = self.running_bytes
         try:
             reply = await PagedReader(self.store, self.database, self.protocol).read(args, on_page)
-        except CommandError as exc:
-            reply = self.client_error(error(exc.text))
+        except CommandError as failure:
+            reply = self.client_error(error(failure.text))
         except KvError as failure:
             reply = self.client_error(error_reply(failure))
         self.running_bytes = initial_bytes
@@ -755,8 +755,8 @@ class Connection(asyncio.Protocol):
     def _run_handler(self, handler: Handler, args: Command) -> bytes | None:
         try:
             permission = handler.check(args)
-        except CommandError as exc:
-            return error(exc.text)
+        except CommandError as failure:
+            return error(failure.text)
         if permission is Permission.NONE or is_granted(permission, self.store):
             return handler(self, args)
         return self.run_if_permitted([permission], lambda: handler(self, args))
@@ -777,8 +777,8 @@ class Connection(asyncio.Protocol):
             return error(args.text)
         try:
             command = find_public(args)
-        except CommandError as exc:
-            return error(exc.text)
+        except CommandError as failure:
+            return error(failure.text)
         self.run(args, lambda reply, _: reply, writes=command.writes)
         return None
 

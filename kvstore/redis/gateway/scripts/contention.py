@@ -56,7 +56,7 @@ class Pipeline(Protocol):
 
     parts: list[Part]
 
-    def join(self, limit: int) -> None:
+    def extend_batch(self, limit: int) -> None:
         """Add up to `limit` of the scripts received so far."""
 
     def unbatch(self) -> None:
@@ -134,7 +134,7 @@ class RunQueue:
         for index, run in enumerate(runs):
             if run.pipeline is not None and not run.runs_alone:
                 capacity += len(run.pipeline.parts)
-                run.pipeline.join((capacity - len(run.pipeline.parts)) // (len(runs) - index))
+                run.pipeline.extend_batch((capacity - len(run.pipeline.parts)) // (len(runs) - index))
                 capacity -= len(run.pipeline.parts)
 
 

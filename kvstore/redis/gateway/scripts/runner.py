@@ -406,8 +406,8 @@ class Runner:
             return msgpack.encode((await self._libraries.read(until))[1])
         except KvError as failure:
             return error_reply(failure)
-        except CommandError as damaged:
-            return error(damaged.text)
+        except CommandError as failure:
+            return error(failure.text)
 
 
 def _split_batch(runs: list[ScriptRun]) -> None:

@@ -388,7 +388,7 @@ class _Runner:
             keys = declared_keys(command)
             args = command[3 + len(keys) :]
             if len(args) >= LOOP_MIN:
-                self._copy.loops.note(args)
+                self._copy.loops.track(args)
             if resolved is None:
                 return self._scripts.run(command[1], keys, args, call, EVAL[name])
             (library, function), is_read_only = resolved, name == b"FCALL_RO"
@@ -425,7 +425,7 @@ class _Runner:
         if isinstance(reply, (list, tuple, dict)):
             items = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
             if len(items) >= LOOP_MIN:
-                self._copy.loops.note(items)
+                self._copy.loops.track(items)
         if writes and not isinstance(reply, CommandError):
             if self._selected != database:
                 self._selected = database

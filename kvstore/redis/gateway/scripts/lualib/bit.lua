@@ -2,42 +2,42 @@
 
 local errors = ...
 local floor, format, frexp, select, type = math.floor, string.format, math.frexp, select, type
-local number, sub, upper = errors.number, string.sub, string.upper
+local to_number, sub, upper = errors.to_number, string.sub, string.upper
 
-local ALL = 2 ^ 32
+local MODULUS = 2 ^ 32
 -- A double between 2^52 and 2^53 has no digits after the point. So this addition rounds.
-local ROUNDS = 2 ^ 52 + 2 ^ 51
+local ROUNDING_BIAS = 2 ^ 52 + 2 ^ 51
 
 -- Return the 32 bits of an argument, as a number from 0 on.
-local function bits(value, place, name)
+local function to_uint32(value, arg_index, name)
     if type(value) ~= 'number' then
-        value = number(value, place, name)
+        value = to_number(value, arg_index, name)
     end
-    value = value + ROUNDS
+    value = value + ROUNDING_BIAS
     if value >= 2 ^ 52 and value < 2 ^ 53 then
-        return value % ALL
+        return value % MODULUS
     elseif value ~= value or value == 1 / 0 or value == -1 / 0 then
         return 0
     end
-    return (frexp(value < 0 and -value or value) * 2 ^ 53) % ALL -- the last bits of a double that is too large
+    return (frexp(value < 0 and -value or value) * 2 ^ 53) % MODULUS -- the last bits of a double that is too large
 end
 
 -- Return bits as the signed number that scripts get.
-local function signed(value)
-    return value < 2 ^ 31 and value or value - ALL
+local function to_signed(value)
+    return value < 2 ^ 31 and value or value - MODULUS
 end
 
 -- AND[16 * a + b] is `a and b`, for numbers of four bits.
 local AND = {}
 for a = 0, 15 do
     for b = 0, 15 do
-        local both = 0
+        local result = 0
         for _, bit in ipairs({1, 2, 4, 8}) do
             if a % (2 * bit) >= bit and b % (2 * bit) >= bit then
-                both = both + bit
+                result = result + bit
             end
         end
-        AND[16 * a + b] = both
+        AND[16 * a + b] = result
     end
 end
 
@@ -47,91 +47,91 @@ for size = 0, 32 do
     MASKS[2 ^ size - 1] = 2 ^ size
 end
 
-local function both(a, b)
+local function band(a, b)
     if MASKS[b] then
         return a % MASKS[b]
     end
-    local found, place = 0, 1
+    local result, weight = 0, 1
     while a > 0 and b > 0 do
         local low_a, low_b = a % 16, b % 16
-        found = found + place * AND[16 * low_a + low_b]
-        place = place * 16
+        result = result + weight * AND[16 * low_a + low_b]
+        weight = weight * 16
         a, b = (a - low_a) / 16, (b - low_b) / 16
     end
-    return found
+    return result
 end
 
 -- Return a function of any number of arguments that joins them two by two.
-local function joined(name, join)
+local function variadic(name, operator)
     return function(...)
-        local found = bits((...), 1, name)
-        for place = 2, select('#', ...) do
-            found = join(found, bits((select(place, ...)), place, name))
+        local result = to_uint32((...), 1, name)
+        for arg_index = 2, select('#', ...) do
+            result = operator(result, to_uint32((select(arg_index, ...)), arg_index, name))
         end
-        return signed(found)
+        return to_signed(result)
     end
 end
 
 -- Return a function that moves the bits of its first argument, by 0 to 31 places.
-local function shifted(name, shift)
+local function shift_function(name, shift)
     return function(value, count)
-        return signed(shift(bits(value, 1, name), bits(count, 2, name) % 32))
+        return to_signed(shift(to_uint32(value, 1, name), to_uint32(count, 2, name) % 32))
     end
 end
 
-local function left(value, count)
-    return (value * 2 ^ count) % ALL
+local function shift_left(value, count)
+    return (value * 2 ^ count) % MODULUS
 end
 
-local function right(value, count)
+local function shift_right(value, count)
     return floor(value / 2 ^ count)
 end
 
-local function rotated(value, count)
-    return count == 0 and value or left(value, count) + right(value, 32 - count)
+local function rotate_left(value, count)
+    return count == 0 and value or shift_left(value, count) + shift_right(value, 32 - count)
 end
 
 local bit = {
-    band = joined('band', both),
-    bor = joined('bor', function(a, b)
-        return a + b - both(a, b)
+    band = variadic('band', band),
+    bor = variadic('bor', function(a, b)
+        return a + b - band(a, b)
     end),
-    bxor = joined('bxor', function(a, b)
-        return a + b - 2 * both(a, b)
+    bxor = variadic('bxor', function(a, b)
+        return a + b - 2 * band(a, b)
     end),
-    lshift = shifted('lshift', left),
-    rshift = shifted('rshift', right),
-    arshift = shifted('arshift', function(value, count)
-        return floor(signed(value) / 2 ^ count) % ALL
+    lshift = shift_function('lshift', shift_left),
+    rshift = shift_function('rshift', shift_right),
+    arshift = shift_function('arshift', function(value, count)
+        return floor(to_signed(value) / 2 ^ count) % MODULUS
     end),
-    rol = shifted('rol', rotated),
-    ror = shifted('ror', function(value, count)
-        return rotated(value, (32 - count) % 32)
+    rol = shift_function('rol', rotate_left),
+    ror = shift_function('ror', function(value, count)
+        return rotate_left(value, (32 - count) % 32)
     end),
 }
 
 function bit.tobit(value)
-    return signed(bits(value, 1, 'tobit'))
+    return to_signed(to_uint32(value, 1, 'tobit'))
 end
 
 function bit.bnot(value)
-    return signed(ALL - 1 - bits(value, 1, 'bnot'))
+    return to_signed(MODULUS - 1 - to_uint32(value, 1, 'bnot'))
 end
 
 function bit.bswap(value)
-    value = bits(value, 1, 'bswap')
+    value = to_uint32(value, 1, 'bswap')
     local swapped = 0
     for _ = 1, 4 do
         swapped = swapped * 256 + value % 256
         value = floor(value / 256)
     end
-    return signed(swapped)
+    return to_signed(swapped)
 end
 
 -- A negative count asks for capital letters.
 function bit.tohex(value, ...)
-    local digits = format('%08x', bits(value, 1, 'tohex'))
-    local count = select('#', ...) == 0 and 8 or signed(bits((...), 2, 'tohex'))
+    local digits = format('%08x', to_uint32(value, 1, 'tohex'))
+    local count = select('#', ...) == 0 and 8 or to_signed(to_uint32((...), 2, 'tohex'))
     if count < 0 then
         digits, count = upper(digits), -count
     end

@@ -3,7 +3,7 @@
 local errors, state = ...
 local byte, char, concat, find, floor, format, gsub, lower, match, sub = string.byte, string.char, table.concat,
     string.find, math.floor, string.format, string.gsub, string.lower, string.match, string.sub
-local bad_argument, fail, to_number, to_text = errors.bad_argument, errors.fail, errors.number, errors.text
+local bad_argument, fail, to_number, to_string = errors.bad_argument, errors.fail, errors.to_number, errors.to_string
 local next, select, tonumber, type = next, select, tonumber, type
 
 local INTEGER_MAX = 2 ^ 31 - 1
@@ -45,7 +45,7 @@ local function cannot_encode(value, reason)
     fail('Cannot serialise ' .. type(value) .. ': ' .. reason)
 end
 
-local function encode_text(text)
+local function encode_string(text)
     return '"' .. (find(text, ESCAPED) and gsub(text, ESCAPED, ESCAPES) or text) .. '"'
 end
 
@@ -64,9 +64,9 @@ local function encode_number(settings, number)
 end
 
 -- Return the last index of an array, or 0 if the table has to be an object.
-local function last_index(settings, list)
+local function last_index(settings, tbl)
     local last, count = 0, 0
-    for key in next, list do
+    for key in next, tbl do
         if type(key) ~= 'number' or key < 1 or key % 1 ~= 0 then
             return 0
         end
@@ -76,7 +76,7 @@ local function last_index(settings, list)
     local ratio = settings.sparse_ratio
     if ratio > 0 and last > count * ratio and last > settings.sparse_safe then
         if not settings.sparse_convert then
-            cannot_encode(list, 'excessively sparse array')
+            cannot_encode(tbl, 'excessively sparse array')
         end
         return 0
     end
@@ -85,11 +85,11 @@ end
 
 -- Add the parts of a value to `parts`, and return how many there are then. `names` has the names of members that were
 -- written before.
-local function encode(settings, value, depth, parts, count, names)
+local function encode(settings, value, depth, parts, count, key_cache)
     local kind = type(value)
     count = count + 1
     if kind == 'string' then
-        parts[count] = encode_text(value)
+        parts[count] = encode_string(value)
     elseif kind == 'number' then
         parts[count] = encode_number(settings, value)
     elseif kind == 'boolean' then
@@ -103,31 +103,31 @@ local function encode(settings, value, depth, parts, count, names)
     else
         local last = last_index(settings, value)
         parts[count] = last > 0 and '[' or '{'
-        local before = count
+        local initial_count = count
         if last > 0 then
             for index = 1, last do
-                count = encode(settings, value[index], depth + 1, parts, count, names) + 1
+                count = encode(settings, value[index], depth + 1, parts, count, key_cache) + 1
                 parts[count] = ','
             end
         else
             for key, member in next, value do
-                local name = names[key]
+                local name = key_cache[key]
                 if not name then
                     if type(key) == 'string' then
-                        name = encode_text(key) .. ':'
+                        name = encode_string(key) .. ':'
                     elseif type(key) == 'number' then
                         name = '"' .. encode_number(settings, key) .. '":'
                     else
                         cannot_encode(key, 'table key must be a number or string')
                     end
-                    names[key] = name
+                    key_cache[key] = name
                 end
                 parts[count + 1] = name
-                count = encode(settings, member, depth + 1, parts, count + 1, names) + 1
+                count = encode(settings, member, depth + 1, parts, count + 1, key_cache) + 1
                 parts[count] = ','
             end
         end
-        count = count == before and count + 1 or count -- the last comma goes
+        count = count == initial_count and count + 1 or count -- the last comma goes
         parts[count] = last > 0 and ']' or '}'
     end
     return count
@@ -135,16 +135,16 @@ end
 
 -- --- reading --------------------------------------------------------------------------------------------------------
 
-local MARKS = {
+local PUNCTUATION = {
     ['{'] = 'T_OBJ_BEGIN', ['}'] = 'T_OBJ_END', ['['] = 'T_ARR_BEGIN', [']'] = 'T_ARR_END', [':'] = 'T_COLON',
     [','] = 'T_COMMA', [''] = 'T_END',
 }
-local WORDS = {t = 'true', f = 'false', n = 'null'}
+local KEYWORDS = {t = 'true', f = 'false', n = 'null'}
 local UNESCAPES = {
     ['"'] = '"', ['\\'] = '\\', ['/'] = '/', b = '\b', f = '\f', n = '\n', r = '\r', t = '\t',
 }
 -- Numbers that only C reads, the longest form first. The text is in small letters.
-local ODD_NUMBERS = {
+local NUMBER_PATTERNS = {
     '^[+-]?0x%x+%.?%x*p[+-]?%d+', '^[+-]?0x%x+%.?%x*', '^[+-]?infinity', '^[+-]?inf', '^[+-]?nan',
     '^[+-]?%d+%.?%d*e[+-]?%d+', '^[+-]?%d+%.?%d*', '^[+-]%.%d+e[+-]?%d+', '^[+-]%.%d+',
 }
@@ -162,28 +162,28 @@ local function utf8(code)
         0x80 + code % 64)
 end
 
-local function unexpected(wanted, found, at)
-    fail('Expected ' .. wanted .. ' but found ' .. found .. ' at character ' .. at)
+local function syntax_error(expected, found, pos)
+    fail('Expected ' .. expected .. ' but found ' .. found .. ' at character ' .. pos)
 end
 
 -- Return the character for the escape `\u` at a place, and the place after it. Returns nil if it is not valid.
-local function unicode_at(text, at)
-    local code = tonumber(match(text, '^\\u(%x%x%x%x)', at) or '', 16)
+local function read_unicode_escape(text, pos)
+    local code = tonumber(match(text, '^\\u(%x%x%x%x)', pos) or '', 16)
     if not code or (code >= 0xdc00 and code < 0xe000) then
         return nil
     elseif code >= 0xd800 and code < 0xdc00 then -- the first half of a character
-        local second = tonumber(match(text, '^\\u(%x%x%x%x)', at + 6) or '', 16)
+        local second = tonumber(match(text, '^\\u(%x%x%x%x)', pos + 6) or '', 16)
         if not second or second < 0xdc00 or second >= 0xe000 then
             return nil
         end
-        return utf8(0x10000 + (code - 0xd800) * 1024 + second - 0xdc00), at + 12
+        return utf8(0x10000 + (code - 0xd800) * 1024 + second - 0xdc00), pos + 12
     end
-    return utf8(code), at + 6
+    return utf8(code), pos + 6
 end
 
 -- Return the string whose first quote is at `at`, and the place after it. `wanted` is for errors.
-local function read_text(text, at, wanted)
-    local from = at + 1
+local function read_string(text, pos, expected)
+    local from = pos + 1
     local stop = find(text, '["\\]', from)
     if stop and byte(text, stop) == 34 then
         return sub(text, from, stop - 1), stop + 1
@@ -191,7 +191,7 @@ local function read_text(text, at, wanted)
     local parts = {}
     while true do
         if not stop then
-            unexpected(wanted, 'unexpected end of string', #text + 1)
+            syntax_error(expected, 'unexpected end of string', #text + 1)
         end
         parts[#parts + 1] = sub(text, from, stop - 1)
         if byte(text, stop) == 34 then
@@ -199,62 +199,62 @@ local function read_text(text, at, wanted)
         end
         local escape = sub(text, stop + 1, stop + 1)
         if escape == 'u' then
-            parts[#parts + 1], from = unicode_at(text, stop)
+            parts[#parts + 1], from = read_unicode_escape(text, stop)
             if not from then
-                unexpected(wanted, 'invalid unicode escape code', stop)
+                syntax_error(expected, 'invalid unicode escape code', stop)
             end
         else
             from = stop + 2
-            parts[#parts + 1] = UNESCAPES[escape] or unexpected(wanted, 'invalid escape code', stop)
+            parts[#parts + 1] = UNESCAPES[escape] or syntax_error(expected, 'invalid escape code', stop)
         end
         stop = find(text, '["\\]', from)
     end
 end
 
 -- Return the number at a place, and the place after it. Returns nil if there is none.
-local function read_number(settings, text, at)
-    if not settings.decode_invalid_numbers and (find(text, '^-?0[%dxX]', at) or find(text, '^-?[+iInN]', at)) then
+local function read_number(settings, text, pos)
+    if not settings.decode_invalid_numbers and (find(text, '^-?0[%dxX]', pos) or find(text, '^-?[+iInN]', pos)) then
         return nil
     end
-    local _, last = find(text, '^-?%d+%.?%d*', at)
+    local _, last = find(text, '^-?%d+%.?%d*', pos)
     if last and not find(text, '^[eExX]', last + 1) then
-        return tonumber(sub(text, at, last)), last + 1
+        return tonumber(sub(text, pos, last)), last + 1
     end
-    local rest = lower(sub(text, at, at + 400)) -- no double needs more digits
-    for place = 1, #ODD_NUMBERS do
-        local found = match(rest, ODD_NUMBERS[place])
-        if found then
-            return tonumber(found), at + #found
+    local rest = lower(sub(text, pos, pos + 400)) -- no double needs more digits
+    for i = 1, #NUMBER_PATTERNS do
+        local literal = match(rest, NUMBER_PATTERNS[i])
+        if literal then
+            return tonumber(literal), pos + #literal
         end
     end
 end
 
 -- Raise the error for a token that is not expected at a place.
-local function reject(settings, text, at, wanted)
-    local letter = sub(text, at, at)
-    local word = WORDS[letter]
-    local found = MARKS[letter]
-    if letter == '"' then
-        read_text(text, at, wanted)
-        found = 'T_STRING'
-    elseif word and sub(text, at, at + #word - 1) == word then
-        found = word == 'null' and 'T_NULL' or 'T_BOOLEAN'
-    elseif not found and read_number(settings, text, at) then
-        found = 'T_NUMBER'
-    elseif find(letter, '[%d%-]') or (letter == '+' and settings.decode_invalid_numbers) then
-        found = 'invalid number'
+local function fail_on_token(settings, text, pos, expected)
+    local first = sub(text, pos, pos)
+    local word = KEYWORDS[first]
+    local token = PUNCTUATION[first]
+    if first == '"' then
+        read_string(text, pos, expected)
+        token = 'T_STRING'
+    elseif word and sub(text, pos, pos + #word - 1) == word then
+        token = word == 'null' and 'T_NULL' or 'T_BOOLEAN'
+    elseif not token and read_number(settings, text, pos) then
+        token = 'T_NUMBER'
+    elseif find(first, '[%d%-]') or (first == '+' and settings.decode_invalid_numbers) then
+        token = 'invalid number'
     end
-    unexpected(wanted, found or 'invalid token', at)
+    syntax_error(expected, token or 'invalid token', pos)
 end
 
 -- Return the place of the next token. After the last one, that is the place after the text.
-local function skip(text, at)
-    return find(text, '[^ \t\r\n]', at) or #text + 1
+local function skip_whitespace(text, pos)
+    return find(text, '[^ \t\r\n]', pos) or #text + 1
 end
 
 -- Most strings and numbers are plain, and a comma or the end follows. One match then finds all of it: the value, the
 -- mark that follows, and the place of the next token.
-local PLAIN_TEXT = '^"([^"\\]*)"[ \t\r\n]*([%]},])[ \t\r\n]*()'
+local PLAIN_STRING = '^"([^"\\]*)"[ \t\r\n]*([%]},])[ \t\r\n]*()'
 local PLAIN_NUMBER = '^(-?%d+%.?%d*)[ \t\r\n]*([%]},])[ \t\r\n]*()'
 local PLAIN_NAME = '^"([^"\\]*)"[ \t\r\n]*:[ \t\r\n]*()'
 
@@ -262,93 +262,93 @@ local read_value
 
 -- Return the value at a place, the mark after it, and the place of the next token. `stop` is the mark that may end the
 -- list in which it stands, and `wanted` is for errors.
-local function read_element(settings, text, at, depth, stop, wanted)
-    local first = byte(text, at)
-    local value, mark, after
+local function read_element(settings, text, pos, depth, closer, expected)
+    local first = byte(text, pos)
+    local value, delimiter, next_pos
     if first == 34 then
-        value, mark, after = match(text, PLAIN_TEXT, at)
+        value, delimiter, next_pos = match(text, PLAIN_STRING, pos)
     elseif first and first < 58 and settings.decode_invalid_numbers then
-        value, mark, after = match(text, PLAIN_NUMBER, at)
+        value, delimiter, next_pos = match(text, PLAIN_NUMBER, pos)
         value = tonumber(value)
     end
-    if mark == ',' or mark == stop then
-        return value, mark, after
+    if delimiter == ',' or delimiter == closer then
+        return value, delimiter, next_pos
     end
-    value, at = read_value(settings, text, at, depth)
-    at = skip(text, at)
-    mark = sub(text, at, at)
-    if mark ~= ',' and mark ~= stop then
-        reject(settings, text, at, wanted)
+    value, pos = read_value(settings, text, pos, depth)
+    pos = skip_whitespace(text, pos)
+    delimiter = sub(text, pos, pos)
+    if delimiter ~= ',' and delimiter ~= closer then
+        fail_on_token(settings, text, pos, expected)
     end
-    return value, mark, skip(text, at + 1)
+    return value, delimiter, skip_whitespace(text, pos + 1)
 end
 
-local function read_object(settings, text, at, depth)
-    local found = {}
-    at = skip(text, at)
-    if byte(text, at) == 125 then
-        return found, at + 1
+local function read_object(settings, text, pos, depth)
+    local object = {}
+    pos = skip_whitespace(text, pos)
+    if byte(text, pos) == 125 then
+        return object, pos + 1
     end
-    local mark
+    local delimiter
     repeat
-        local name, after = match(text, PLAIN_NAME, at)
+        local name, next_pos = match(text, PLAIN_NAME, pos)
         if not name then
-            if byte(text, at) ~= 34 then
-                reject(settings, text, at, 'object key string')
+            if byte(text, pos) ~= 34 then
+                fail_on_token(settings, text, pos, 'object key string')
             end
-            name, after = read_text(text, at, 'object key string')
-            after = skip(text, after)
-            if byte(text, after) ~= 58 then
-                reject(settings, text, after, 'colon')
+            name, next_pos = read_string(text, pos, 'object key string')
+            next_pos = skip_whitespace(text, next_pos)
+            if byte(text, next_pos) ~= 58 then
+                fail_on_token(settings, text, next_pos, 'colon')
             end
-            after = skip(text, after + 1)
+            next_pos = skip_whitespace(text, next_pos + 1)
         end
-        found[name], mark, at = read_element(settings, text, after, depth, '}', 'comma or object end')
-    until mark == '}'
-    return found, at
+        object[name], delimiter, pos = read_element(settings, text, next_pos, depth, '}', 'comma or object end')
+    until delimiter == '}'
+    return object, pos
 end
 
-local function read_array(settings, text, at, depth)
-    local found, count, mark = {}, 0, nil
-    at = skip(text, at)
-    if byte(text, at) == 93 then
-        return found, at + 1
+local function read_array(settings, text, pos, depth)
+    local array, count, delimiter = {}, 0, nil
+    pos = skip_whitespace(text, pos)
+    if byte(text, pos) == 93 then
+        return array, pos + 1
     end
     repeat
         count = count + 1
-        found[count], mark, at = read_element(settings, text, at, depth, ']', 'comma or array end')
-    until mark == ']'
-    return found, at
+        array[count], delimiter, pos = read_element(settings, text, pos, depth, ']', 'comma or array end')
+    until delimiter == ']'
+    return array, pos
 end
 
 -- Return the value that begins at `at`, and the place after it.
-function read_value(settings, text, at, depth)
-    local first = byte(text, at)
+function read_value(settings, text, pos, depth)
+    local first = byte(text, pos)
     if first == 34 then
-        return read_text(text, at, 'value')
+        return read_string(text, pos, 'value')
     elseif first == 123 or first == 91 then
         if depth >= settings.decode_max_depth or depth >= DEPTH_MAX then
-            fail('Found too many nested data structures (' .. depth + 1 .. ') at character ' .. at)
+            fail('Found too many nested data structures (' .. depth + 1 .. ') at character ' .. pos)
         end
-        return (first == 123 and read_object or read_array)(settings, text, at + 1, depth + 1)
-    elseif first == 116 and sub(text, at, at + 3) == 'true' then
-        return true, at + 4
-    elseif first == 102 and sub(text, at, at + 4) == 'false' then
-        return false, at + 5
-    elseif first == 110 and sub(text, at, at + 3) == 'null' then
-        return null, at + 4
+        return (first == 123 and read_object or read_array)(settings, text, pos + 1, depth + 1)
+    elseif first == 116 and sub(text, pos, pos + 3) == 'true' then
+        return true, pos + 4
+    elseif first == 102 and sub(text, pos, pos + 4) == 'false' then
+        return false, pos + 5
+    elseif first == 110 and sub(text, pos, pos + 3) == 'null' then
+        return null, pos + 4
     end
-    local number, after = read_number(settings, text, at)
+    local number, next_pos = read_number(settings, text, pos)
     if not number then
-        reject(settings, text, at, 'value')
+        fail_on_token(settings, text, pos, 'value')
     end
-    return number, after
+    return number, next_pos
 end
 
 -- --- the library ----------------------------------------------------------------------------------------------------
 
 -- Raise an error if a function got more arguments than it takes.
-local function at_most(count, name, ...)
+local function check_arg_count(count, name, ...)
     if select('#', ...) > count then
         bad_argument(count + 1, name, 'found too many arguments')
     end
@@ -369,22 +369,22 @@ local function create()
         state[#state + 1] = reset
     end
 
-    local function set_integer(field, name, value, least, most)
+    local function set_integer(field, name, value, min, max)
         if value ~= nil then
             value = floor(to_number(value, 1, name))
-            if value < least or value > most then
-                bad_argument(1, name, 'expected integer between ' .. least .. ' and ' .. most)
+            if value < min or value > max then
+                bad_argument(1, name, 'expected integer between ' .. min .. ' and ' .. max)
             end
             set(field, value)
         end
         return settings[field]
     end
 
-    local function set_option(field, name, value, has_null)
+    local function set_option(field, name, value, allows_null)
         if value ~= nil then
             if type(value) ~= 'boolean' then
-                local option = to_text(value, 1, name)
-                if option ~= 'on' and option ~= 'off' and (option ~= 'null' or not has_null) then
+                local option = to_string(value, 1, name)
+                if option ~= 'on' and option ~= 'off' and (option ~= 'null' or not allows_null) then
                     bad_argument(1, name, "invalid option '" .. option .. "'")
                 end
                 value = option == 'null' and option or option == 'on'
@@ -409,7 +409,7 @@ local function create()
         if select('#', ...) ~= 1 then
             bad_argument(1, 'decode', 'expected 1 argument')
         end
-        local text = to_text((...), 1, 'decode')
+        local text = to_string((...), 1, 'decode')
         local stop = find(text, '%z')
         if stop then
             if stop <= 2 and #text >= 2 then
@@ -417,33 +417,33 @@ local function create()
             end
             text = sub(text, 1, stop - 1)
         end
-        local value, at = read_value(settings, text, skip(text, 1), 0)
-        at = skip(text, at)
-        if at <= #text then
-            reject(settings, text, at, 'the end')
+        local value, pos = read_value(settings, text, skip_whitespace(text, 1), 0)
+        pos = skip_whitespace(text, pos)
+        if pos <= #text then
+            fail_on_token(settings, text, pos, 'the end')
         end
         return value
     end
 
-    for name, most in next, {
+    for name, max in next, {
         encode_max_depth = INTEGER_MAX, decode_max_depth = INTEGER_MAX, encode_number_precision = 14,
     } do
         cjson[name] = function(...)
-            at_most(1, name, ...)
-            return set_integer(name, name, (...), 1, most)
+            check_arg_count(1, name, ...)
+            return set_integer(name, name, (...), 1, max)
         end
     end
-    for name, has_null in next, {
+    for name, allows_null in next, {
         encode_invalid_numbers = true, decode_invalid_numbers = false, encode_keep_buffer = false,
     } do
         cjson[name] = function(...)
-            at_most(1, name, ...)
-            return set_option(name, name, (...), has_null)
+            check_arg_count(1, name, ...)
+            return set_option(name, name, (...), allows_null)
         end
     end
     function cjson.encode_sparse_array(...)
         local name = 'encode_sparse_array'
-        at_most(3, name, ...)
+        check_arg_count(3, name, ...)
         local convert, ratio, safe = ...
         return set_option('sparse_convert', name, convert), set_integer('sparse_ratio', name, ratio, 0, INTEGER_MAX),
             set_integer('sparse_safe', name, safe, 0, INTEGER_MAX)

@@ -2,8 +2,8 @@
 
 local errors, floats, unpack = ...
 local byte, char, concat, floor, frexp, sub = string.byte, string.char, table.concat, math.floor, math.frexp, string.sub
-local bad_argument, fail, to_number, to_text = errors.bad_argument, errors.fail, errors.number, errors.text
-local natural, read_float, read_natural, write_float = floats.natural, floats.read, floats.read_natural, floats.write
+local bad_argument, fail, to_number, to_string = errors.bad_argument, errors.fail, errors.to_number, errors.to_string
+local write_uint, read_float, read_uint, write_float = floats.write_uint, floats.read, floats.read_uint, floats.write
 local next, select, type = next, select, type
 
 -- Tables below this depth become nil. So a table that contains itself has an end.
@@ -16,44 +16,44 @@ local INFINITY = 1 / 0
 -- --- writing --------------------------------------------------------------------------------------------------------
 
 -- Return the bytes of a length, for the first of the types that has room for it. A small length is a part of the type.
-local function length_bytes(length, small, small_max, medium, large)
-    if length <= small_max then
-        return char(small + length)
-    elseif length < 2 ^ 8 and small == 0xa0 then -- only strings have this type
+local function encode_header(length, fix_tag, fix_max, tag16, tag32)
+    if length <= fix_max then
+        return char(fix_tag + length)
+    elseif length < 2 ^ 8 and fix_tag == 0xa0 then -- only strings have this type
         return char(0xd9, length)
     elseif length < 2 ^ 16 then
-        return char(medium) .. natural(length, 2)
+        return char(tag16) .. write_uint(length, 2)
     end
-    return char(large) .. natural(length, 4)
+    return char(tag32) .. write_uint(length, 4)
 end
 
-local function integer_bytes(value)
+local function encode_integer(value)
     if value >= 0 then
         if value < 128 then
             return char(value)
         elseif value < 2 ^ 8 then
             return char(0xcc, value)
         elseif value < 2 ^ 16 then
-            return char(0xcd) .. natural(value, 2)
+            return char(0xcd) .. write_uint(value, 2)
         elseif value < 2 ^ 32 then
-            return char(0xce) .. natural(value, 4)
+            return char(0xce) .. write_uint(value, 4)
         end
-        return char(0xcf) .. natural(value, 8)
+        return char(0xcf) .. write_uint(value, 8)
     elseif value >= -32 then
         return char(256 + value)
     elseif value >= -2 ^ 7 then
         return char(0xd0, 256 + value)
     elseif value >= -2 ^ 15 then
-        return char(0xd1) .. natural(2 ^ 16 + value, 2)
+        return char(0xd1) .. write_uint(2 ^ 16 + value, 2)
     elseif value >= -2 ^ 31 then
-        return char(0xd2) .. natural(2 ^ 32 + value, 4)
+        return char(0xd2) .. write_uint(2 ^ 32 + value, 4)
     end
-    return char(0xd3) .. natural(floor(value / 2 ^ 32) % 2 ^ 32, 4) .. natural(value % 2 ^ 32, 4)
+    return char(0xd3) .. write_uint(floor(value / 2 ^ 32) % 2 ^ 32, 4) .. write_uint(value % 2 ^ 32, 4)
 end
 
-local function number_bytes(value)
+local function encode_number(value)
     if value % 1 == 0 and value >= -2 ^ 63 and value < 2 ^ 63 then
-        return integer_bytes(value)
+        return encode_integer(value)
     end
     if (value == INFINITY or value == -INFINITY or frexp(value) * 2 ^ 24 % 1 == 0) then -- it may be an exact float
         local bytes = write_float(value, 4)
@@ -65,9 +65,9 @@ local function number_bytes(value)
 end
 
 -- Return how many elements a table has, and whether their keys are the numbers from 1 on.
-local function count_of(list)
+local function count_elements(tbl)
     local count, last, is_array = 0, 0, true
-    for key in next, list do
+    for key in next, tbl do
         count = count + 1
         if is_array and type(key) == 'number' and key > 0 and key % 1 == 0 and key < 2 ^ 31 then
             last = key > last and key or last
@@ -79,28 +79,28 @@ local function count_of(list)
 end
 
 -- Add the bytes of a value to `parts`.
-local function add(parts, value, depth)
+local function encode(parts, value, depth)
     local kind = type(value)
     local part = '\192' -- nil, and whatever else has no bytes
     if kind == 'string' then
-        parts[#parts + 1] = length_bytes(#value, 0xa0, 31, 0xda, 0xdb)
+        parts[#parts + 1] = encode_header(#value, 0xa0, 31, 0xda, 0xdb)
         part = value
     elseif kind == 'number' then
-        part = number_bytes(value)
+        part = encode_number(value)
     elseif kind == 'boolean' then
         part = value and '\195' or '\194'
     elseif kind == 'table' and depth < DEPTH_MAX then
-        local count, is_array = count_of(value)
+        local count, is_array = count_elements(value)
         if is_array then
-            parts[#parts + 1] = length_bytes(count, 0x90, 15, 0xdc, 0xdd)
-            for place = 1, count do
-                add(parts, value[place], depth + 1)
+            parts[#parts + 1] = encode_header(count, 0x90, 15, 0xdc, 0xdd)
+            for i = 1, count do
+                encode(parts, value[i], depth + 1)
             end
         else
-            parts[#parts + 1] = length_bytes(count, 0x80, 15, 0xde, 0xdf)
+            parts[#parts + 1] = encode_header(count, 0x80, 15, 0xde, 0xdf)
             for key, element in next, value do
-                add(parts, key, depth + 1)
-                add(parts, element, depth + 1)
+                encode(parts, key, depth + 1)
+                encode(parts, element, depth + 1)
             end
         end
         return
@@ -120,8 +120,8 @@ function cmsgpack.pack(...)
         bad_argument(0, 'pack', 'MessagePack pack needs input.')
     end
     local parts = {}
-    for place = 1, count do
-        add(parts, (select(place, ...)), 0)
+    for i = 1, count do
+        encode(parts, (select(i, ...)), 0)
     end
     return concat(parts)
 end
@@ -129,41 +129,41 @@ end
 -- --- reading --------------------------------------------------------------------------------------------------------
 
 -- Raise an error if the text has less than `size` bytes from `at` on.
-local function need(text, at, size)
-    if at + size - 1 > #text then
+local function require_bytes(data, pos, size)
+    if pos + size - 1 > #data then
         fail('Missing bytes in input.')
     end
 end
 
 local read
 
-local function read_text(text, at, size)
-    need(text, at, size)
-    return sub(text, at, at + size - 1), at + size
+local function read_string(data, pos, size)
+    require_bytes(data, pos, size)
+    return sub(data, pos, pos + size - 1), pos + size
 end
 
-local function read_array(text, at, count, depth)
-    local found = {}
-    for place = 1, count do
-        found[place], at = read(text, at, depth + 1)
+local function read_array(data, pos, count, depth)
+    local array = {}
+    for i = 1, count do
+        array[i], pos = read(data, pos, depth + 1)
     end
-    return found, at
+    return array, pos
 end
 
-local function read_map(text, at, count, depth)
-    local found = {}
+local function read_map(data, pos, count, depth)
+    local map = {}
     for _ = 1, count do
         local key, value
-        key, at = read(text, at, depth + 1)
-        value, at = read(text, at, depth + 1)
-        found[key] = value
+        key, pos = read(data, pos, depth + 1)
+        value, pos = read(data, pos, depth + 1)
+        map[key] = value
     end
-    return found, at
+    return map, pos
 end
 
 -- Types whose length follows, with its size in bytes.
-local WITH_LENGTH = {
-    [0xd9] = {read_text, 1}, [0xda] = {read_text, 2}, [0xdb] = {read_text, 4},
+local LENGTH_PREFIXED = {
+    [0xd9] = {read_string, 1}, [0xda] = {read_string, 2}, [0xdb] = {read_string, 4},
     [0xdc] = {read_array, 2}, [0xdd] = {read_array, 4}, [0xde] = {read_map, 2}, [0xdf] = {read_map, 4},
 }
 local UNSIGNED = {[0xcc] = 1, [0xcd] = 2, [0xce] = 4}
@@ -171,89 +171,89 @@ local SIGNED = {[0xd0] = 1, [0xd1] = 2, [0xd2] = 4}
 local FLOATS = {[0xca] = 4, [0xcb] = 8}
 
 -- Return the value that begins at `at`, and the place after it.
-function read(text, at, depth)
-    local kind = byte(text, at)
-    if not kind then
-        need(text, at, 1)
+function read(data, pos, depth)
+    local tag = byte(data, pos)
+    if not tag then
+        require_bytes(data, pos, 1)
     elseif depth > READ_DEPTH_MAX then
         fail(TOO_MANY)
     end
-    at = at + 1
-    if kind >= 0xa0 and kind < 0xc0 and at + kind - 0xa1 <= #text then -- most values are short strings
-        return sub(text, at, at + kind - 0xa1), at + kind - 0xa0
-    elseif kind < 0x80 then
-        return kind, at
-    elseif kind < 0x90 then
-        return read_map(text, at, kind - 0x80, depth)
-    elseif kind < 0xa0 then
-        return read_array(text, at, kind - 0x90, depth)
-    elseif kind < 0xc0 then
-        return read_text(text, at, kind - 0xa0)
-    elseif kind >= 0xe0 then
-        return kind - 256, at
-    elseif kind == 0xc0 then
-        return nil, at
-    elseif kind == 0xc2 or kind == 0xc3 then
-        return kind == 0xc3, at
-    elseif WITH_LENGTH[kind] then
-        local read_body, size = WITH_LENGTH[kind][1], WITH_LENGTH[kind][2]
-        need(text, at, size)
-        return read_body(text, at + size, read_natural(text, at, size), depth)
-    elseif FLOATS[kind] then
-        local size = FLOATS[kind]
-        need(text, at, size)
-        return read_float(text, at, size), at + size
-    elseif UNSIGNED[kind] or SIGNED[kind] then
-        local size = UNSIGNED[kind] or SIGNED[kind]
-        need(text, at, size)
-        local value = read_natural(text, at, size)
-        return SIGNED[kind] and value >= 256 ^ size / 2 and value - 256 ^ size or value, at + size
-    elseif kind == 0xcf or kind == 0xd3 then -- Redis reads unsigned ones as signed ones as well
-        need(text, at, 8)
-        local high = read_natural(text, at, 4)
-        return (high >= 2 ^ 31 and high - 2 ^ 32 or high) * 2 ^ 32 + read_natural(text, at + 4, 4), at + 8
+    pos = pos + 1
+    if tag >= 0xa0 and tag < 0xc0 and pos + tag - 0xa1 <= #data then -- most values are short strings
+        return sub(data, pos, pos + tag - 0xa1), pos + tag - 0xa0
+    elseif tag < 0x80 then
+        return tag, pos
+    elseif tag < 0x90 then
+        return read_map(data, pos, tag - 0x80, depth)
+    elseif tag < 0xa0 then
+        return read_array(data, pos, tag - 0x90, depth)
+    elseif tag < 0xc0 then
+        return read_string(data, pos, tag - 0xa0)
+    elseif tag >= 0xe0 then
+        return tag - 256, pos
+    elseif tag == 0xc0 then
+        return nil, pos
+    elseif tag == 0xc2 or tag == 0xc3 then
+        return tag == 0xc3, pos
+    elseif LENGTH_PREFIXED[tag] then
+        local read_body, size = LENGTH_PREFIXED[tag][1], LENGTH_PREFIXED[tag][2]
+        require_bytes(data, pos, size)
+        return read_body(data, pos + size, read_uint(data, pos, size), depth)
+    elseif FLOATS[tag] then
+        local size = FLOATS[tag]
+        require_bytes(data, pos, size)
+        return read_float(data, pos, size), pos + size
+    elseif UNSIGNED[tag] or SIGNED[tag] then
+        local size = UNSIGNED[tag] or SIGNED[tag]
+        require_bytes(data, pos, size)
+        local value = read_uint(data, pos, size)
+        return SIGNED[tag] and value >= 256 ^ size / 2 and value - 256 ^ size or value, pos + size
+    elseif tag == 0xcf or tag == 0xd3 then -- Redis reads unsigned ones as signed ones as well
+        require_bytes(data, pos, 8)
+        local high = read_uint(data, pos, 4)
+        return (high >= 2 ^ 31 and high - 2 ^ 32 or high) * 2 ^ 32 + read_uint(data, pos + 4, 4), pos + 8
     end
     fail('Bad data format in input.')
 end
 
 -- Return at most `limit` values from a place on. Before them stands the place after them, or -1 at the end. If `limit`
 -- and `offset` are 0, return all values and no place.
-local function read_all(text, limit, offset)
+local function read_all(data, limit, offset)
     if offset < 0 or limit < 0 then
-        fail('Invalid request to unpack with offset of ' .. offset .. ' and limit of ' .. #text .. '.')
-    elseif offset > #text then
-        fail('Start offset ' .. offset .. ' greater than input length ' .. #text .. '.')
+        fail('Invalid request to unpack with offset of ' .. offset .. ' and limit of ' .. #data .. '.')
+    elseif offset > #data then
+        fail('Start offset ' .. offset .. ' greater than input length ' .. #data .. '.')
     end
     local has_slot = limit ~= 0 or offset ~= 0
     limit = has_slot and limit or RESULTS_MAX + 1
-    local found, count, at = {}, has_slot and 1 or 0, offset + 1
-    while at <= #text and limit > 0 do
+    local results, count, pos = {}, has_slot and 1 or 0, offset + 1
+    while pos <= #data and limit > 0 do
         count = count + 1
-        found[count], at = read(text, at, 0)
+        results[count], pos = read(data, pos, 0)
         limit = limit - 1
         if count > RESULTS_MAX then
             fail(TOO_MANY)
         end
     end
     if has_slot then
-        found[1] = at > #text and -1 or at - 1
+        results[1] = pos > #data and -1 or pos - 1
     end
-    return unpack(found, 1, count)
+    return unpack(results, 1, count)
 end
 
-function cmsgpack.unpack(text)
-    return read_all(to_text(text, 1, 'unpack'), 0, 0)
+function cmsgpack.unpack(data)
+    return read_all(to_string(data, 1, 'unpack'), 0, 0)
 end
 
-function cmsgpack.unpack_one(text, offset)
+function cmsgpack.unpack_one(data, offset)
     offset = offset == nil and 0 or floor(to_number(offset, 2, 'unpack_one'))
-    return read_all(to_text(text, 1, 'unpack_one'), 1, offset)
+    return read_all(to_string(data, 1, 'unpack_one'), 1, offset)
 end
 
-function cmsgpack.unpack_limit(text, limit, offset)
+function cmsgpack.unpack_limit(data, limit, offset)
     limit = floor(to_number(limit, 2, 'unpack_limit'))
     offset = offset == nil and 0 or floor(to_number(offset, 3, 'unpack_limit'))
-    return read_all(to_text(text, 1, 'unpack_limit'), limit, offset)
+    return read_all(to_string(data, 1, 'unpack_limit'), limit, offset)
 end
 
 return cmsgpack

@@ -5,14 +5,14 @@ local error, find, getinfo, match, sub = error, string.find, debug.getinfo, stri
 local tonumber, tostring, type = tonumber, tostring, type
 
 -- The name of all code in this folder, as Lua writes it in errors.
-local OURS = '[redis]'
-local OWN_PLACE = '^%[redis%]:%d+: '
+local CHUNK_NAME = '[redis]'
+local INTERNAL_LOCATION = '^%[redis%]:%d+: '
 
 -- Return what Lua knows about the innermost function that is not ours. `level` is where to begin, seen from the caller.
 local function user_frame(level)
     level = level + 1
     local frame = getinfo(level, 'Sl')
-    while frame and (frame.short_src == OURS or frame.what == 'tail') do
+    while frame and (frame.short_src == CHUNK_NAME or frame.what == 'tail') do
         level = level + 1
         frame = getinfo(level, 'Sl')
     end
@@ -20,7 +20,7 @@ local function user_frame(level)
 end
 
 -- Return the beginning of an error that was raised there, such as `user_script:1: `.
-local function place_of(frame)
+local function format_location(frame)
     return frame and frame.currentline > 0 and frame.short_src .. ':' .. frame.currentline .. ': ' or ''
 end
 
@@ -28,43 +28,43 @@ local errors = {}
 
 -- Raise an error that names the line of the script.
 function errors.fail(text)
-    error(place_of(user_frame(1)) .. text, 0)
+    error(format_location(user_frame(1)) .. text, 0)
 end
 
 -- Raise the error for an argument that a function does not take.
-function errors.bad_argument(number, name, problem)
-    errors.fail('bad argument #' .. number .. " to '" .. name .. "' (" .. problem .. ')')
+function errors.bad_argument(arg_index, name, problem)
+    errors.fail('bad argument #' .. arg_index .. " to '" .. name .. "' (" .. problem .. ')')
 end
 
 -- Raise the error for an argument of the wrong type. `missing` is what an argument that is not there counts as.
-local function expected(wanted, value, number, name, missing)
-    local given = value == nil and (missing or 'no value') or type(value)
-    errors.bad_argument(number, name, wanted .. ' expected, got ' .. given)
+local function type_error(expected, value, arg_index, name, missing)
+    local actual = value == nil and (missing or 'no value') or type(value)
+    errors.bad_argument(arg_index, name, expected .. ' expected, got ' .. actual)
 end
 
 -- Return an argument as a string. Like the functions in C, this takes numbers as well.
-function errors.text(value, number, name, missing)
+function errors.to_string(value, arg_index, name, missing)
     if type(value) == 'number' then
         return tostring(value)
     elseif type(value) ~= 'string' then
-        expected('string', value, number, name, missing)
+        type_error('string', value, arg_index, name, missing)
     end
     return value
 end
 
 -- Return an argument as a number. A string may hold one.
-function errors.number(value, number, name, missing)
-    return tonumber(value) or expected('number', value, number, name, missing)
+function errors.to_number(value, arg_index, name, missing)
+    return tonumber(value) or type_error('number', value, arg_index, name, missing)
 end
 
 -- Return an error with `place` instead of the line in this folder where a function in C has raised it.
-local function repair(err, place)
-    if type(err) == 'string' and sub(err, 1, #OURS) == OURS and find(err, OWN_PLACE) then
-        return place .. match(err, OWN_PLACE .. '(.*)')
+local function relocate(err, location)
+    if type(err) == 'string' and sub(err, 1, #CHUNK_NAME) == CHUNK_NAME and find(err, INTERNAL_LOCATION) then
+        return location .. match(err, INTERNAL_LOCATION .. '(.*)')
     end
     return err
 end
-errors.repair = repair
+errors.relocate = relocate
 
 -- Return the text of an error that ends the script, and the source and line where it was raised. `xpcall` calls this.
 function errors.describe(err)
@@ -80,7 +80,7 @@ function errors.describe(err)
             text = 'ERR the script raised a table without err'
         end
     else
-        text = 'ERR ' .. tostring(repair(err, place_of(frame)))
+        text = 'ERR ' .. tostring(relocate(err, format_location(frame)))
     end
     return {text = tostring(text), source = frame and frame.source, line = frame and frame.currentline}
 end

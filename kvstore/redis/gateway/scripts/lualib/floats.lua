@@ -8,17 +8,17 @@ local INFINITY = 1 / 0
 local floats = {}
 
 -- Return the bytes of a whole number from 0 on.
-local function natural(value, size)
+local function write_uint(value, size)
     if size == 4 then
         return char(floor(value / 2 ^ 24) % 256, floor(value / 2 ^ 16) % 256, floor(value / 256) % 256, value % 256)
     elseif size == 8 then
-        return natural(floor(value / 2 ^ 32), 4) .. natural(value % 2 ^ 32, 4)
+        return write_uint(floor(value / 2 ^ 32), 4) .. write_uint(value % 2 ^ 32, 4)
     elseif size == 2 then
         return char(floor(value / 256) % 256, value % 256)
     end
     return char(value % 256)
 end
-floats.natural = natural
+floats.write_uint = write_uint
 
 -- Return the bytes of a float (`size` 4) or a double (8).
 function floats.write(value, size)
@@ -41,8 +41,8 @@ function floats.write(value, size)
         local bits = exponent > 0 and fraction_bits + 1 or fraction_bits + exponent
         local scaled = ldexp(fraction, bits)
         fraction = floor(scaled)
-        local rest = scaled - fraction
-        if rest > 0.5 or (rest == 0.5 and fraction % 2 == 1) then
+        local remainder = scaled - fraction
+        if remainder > 0.5 or (remainder == 0.5 and fraction % 2 == 1) then
             fraction = fraction + 1
         end
         if exponent > 0 then
@@ -58,29 +58,29 @@ function floats.write(value, size)
         end
     end
     if size == 4 then
-        return natural(sign * 2 ^ 31 + exponent * 2 ^ 23 + fraction, 4)
+        return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 23 + fraction, 4)
     end
-    return natural(sign * 2 ^ 31 + exponent * 2 ^ 20 + floor(fraction / 2 ^ 32), 4) .. natural(fraction % 2 ^ 32, 4)
+    return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 20 + floor(fraction / 2 ^ 32), 4) .. write_uint(fraction % 2 ^ 32, 4)
 end
 
 -- Return the whole number from 0 on that the bytes from `at` on hold.
-local function read_natural(text, at, size)
+local function read_uint(data, pos, size)
     if size == 4 then
-        local a, b, c, d = byte(text, at, at + 3)
+        local a, b, c, d = byte(data, pos, pos + 3)
         return ((a * 256 + b) * 256 + c) * 256 + d
     elseif size == 8 then
-        return read_natural(text, at, 4) * 2 ^ 32 + read_natural(text, at + 4, 4)
+        return read_uint(data, pos, 4) * 2 ^ 32 + read_uint(data, pos + 4, 4)
     elseif size == 2 then
-        local a, b = byte(text, at, at + 1)
+        local a, b = byte(data, pos, pos + 1)
         return a * 256 + b
     end
-    return byte(text, at)
+    return byte(data, pos)
 end
-floats.read_natural = read_natural
+floats.read_uint = read_uint
 
 -- Return the float or double that the bytes from `at` on hold.
-function floats.read(text, at, size)
-    local high = read_natural(text, at, 4)
+function floats.read(data, pos, size)
+    local high = read_uint(data, pos, 4)
     local sign = 1
     if high >= 2 ^ 31 then
         sign, high = -1, high - 2 ^ 31
@@ -88,7 +88,7 @@ function floats.read(text, at, size)
     local fraction_bits, bias, exponent, fraction = 23, 127, floor(high / 2 ^ 23), high % 2 ^ 23
     if size == 8 then
         fraction_bits, bias, exponent = 52, 1023, floor(high / 2 ^ 20)
-        fraction = high % 2 ^ 20 * 2 ^ 32 + read_natural(text, at + 4, 4)
+        fraction = high % 2 ^ 20 * 2 ^ 32 + read_uint(data, pos + 4, 4)
     end
     if exponent == 2 * bias + 1 then
         return fraction == 0 and sign * INFINITY or sign == 1 and -(0 / 0) or 0 / 0

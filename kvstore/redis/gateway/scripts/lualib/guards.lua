@@ -1,7 +1,7 @@
 -- Tables that scripts cannot change, and those functions of Lua 5.1 that need care in the hands of a script.
 
 local errors = ...
-local fail, repair = errors.fail, errors.repair
+local fail, relocate = errors.fail, errors.relocate
 local find, gmatch, gsub, insert, match = string.find, string.gmatch, string.gsub, table.insert, string.match
 local collectgarbage, error, pcall, rawset, setmetatable, tonumber, type, unpack =
     collectgarbage, error, pcall, rawset, setmetatable, tonumber, type, unpack
@@ -12,47 +12,47 @@ local UNPACKED_MAX = 7999
 local PATTERN_BYTES_MAX = 10000
 local READ_ONLY = 'Attempt to modify a readonly table'
 
-local is_protected = {}
+local is_read_only = {}
 local safe = {}
 
 -- Return an empty table that shows the content of another one. Its metatable finds what is read, and refuses what is
 -- written. `rawset` and `table.insert` go around a metatable, so they have to check. A script that asks for the
 -- metatable gets `metatable`.
-local function protected(content, metatable)
-    local shown = setmetatable({}, {
+local function read_only(content, metatable)
+    local proxy = setmetatable({}, {
         __index = content,
         __newindex = function()
             fail(READ_ONLY)
         end,
         __metatable = metatable or false,
     })
-    is_protected[shown] = true
-    return shown
+    is_read_only[proxy] = true
+    return proxy
 end
 
-function safe.rawset(list, key, value)
-    if is_protected[list] then
+function safe.rawset(tbl, key, value)
+    if is_read_only[tbl] then
         error(READ_ONLY, 0)
     end
-    return rawset(list, key, value)
+    return rawset(tbl, key, value)
 end
 
-function safe.setmetatable(list, metatable)
-    if is_protected[list] then
+function safe.setmetatable(tbl, metatable)
+    if is_read_only[tbl] then
         error(READ_ONLY, 0)
     end
-    return setmetatable(list, metatable)
+    return setmetatable(tbl, metatable)
 end
 
-function safe.insert(list, ...)
-    if is_protected[list] then
+function safe.insert(tbl, ...)
+    if is_read_only[tbl] then
         error(READ_ONLY, 0)
     end
-    return insert(list, ...)
+    return insert(tbl, ...)
 end
 
 -- Return whether a number has room in 32 bits. NaN has not.
-local function is_small(number)
+local function fits_int32(number)
     return number >= -2 ^ 31 and number < 2 ^ 31
 end
 
@@ -61,7 +61,7 @@ function safe.unpack(list, first, last)
         return unpack(list)
     end
     local from, to = tonumber(first or 1), tonumber(last or #list)
-    if from and to and not (is_small(from) and is_small(to) and to - from < UNPACKED_MAX) then
+    if from and to and not (fits_int32(from) and fits_int32(to) and to - from < UNPACKED_MAX) then
         fail('too many results to unpack')
     end
     return unpack(list, first, last)
@@ -105,34 +105,34 @@ function safe.collectgarbage(option, value)
 end
 
 -- Redis's `pcall` returns only the text of an error that has one.
-local function outcome(is_done, ...)
-    if is_done then
+local function finish_pcall(ok, ...)
+    if ok then
         return true, ...
     end
     local result = ...
     local text = type(result) == 'table' and result.err
-    return false, (type(text) == 'string' or type(text) == 'number') and text or repair(result, '')
+    return false, (type(text) == 'string' or type(text) == 'number') and text or relocate(result, '')
 end
 
 function safe.pcall(...)
-    return outcome(pcall(...))
+    return finish_pcall(pcall(...))
 end
 
 -- Lua's own `xpcall` runs the handler at the place of the error. If the error was the end of the script's time, nothing
 -- could end the handler any more.
-local function handled(handler, is_done, ...)
-    if is_done then
+local function finish_xpcall(handler, ok, ...)
+    if ok then
         return true, ...
     end
-    local is_handled, result = pcall(handler, repair((...), ''))
-    if is_handled then
+    local handler_ok, result = pcall(handler, relocate((...), ''))
+    if handler_ok then
         return false, result
     end
     return false, 'error in error handling'
 end
 
 function safe.xpcall(body, handler)
-    return handled(handler, pcall(body))
+    return finish_xpcall(handler, pcall(body))
 end
 
-return protected, safe
+return read_only, safe

@@ -4,13 +4,13 @@
 -- script has to stop; the text of a status; and true if memory is short. It only takes strings: for a table, Lua would
 -- need memory at a moment when it must not fail.
 
-local state, ask, restrict, is_command, digest, write_log, set_protocol = ...
+local state, execute, restore_memory_limit, is_command, digest, write_log, set_protocol = ...
 local floor, format, gsub, match = math.floor, string.format, string.gsub, string.match
 local error, select, tonumber, tostring, type, unpack = error, select, tonumber, tostring, type, unpack
 
 local VERSION, VERSION_NUMBER = '7.0.15', 0x7000f
-local NOT_TEXT = 'ERR Lua redis lib command arguments must be strings or integers'
-local EMPTY = 'ERR Please specify at least one argument for this redis lib call'
+local BAD_ARGUMENT_TYPE = 'ERR Lua redis lib command arguments must be strings or integers'
+local NO_ARGUMENTS = 'ERR Please specify at least one argument for this redis lib call'
 
 -- Raise an error as Redis's own functions do. The line of the script is added when the script ends.
 local function raise(text)
@@ -18,40 +18,40 @@ local function raise(text)
 end
 
 -- Return the arguments of a command as strings, or nil and the text of an error.
-local function texts(count, ...)
+local function to_strings(count, ...)
     if count == 0 then
-        return nil, EMPTY
+        return nil, NO_ARGUMENTS
     end
-    local found = {...}
-    for place = 1, count do
-        local value = found[place]
+    local args = {...}
+    for i = 1, count do
+        local value = args[i]
         local kind = type(value)
         if kind == 'number' then
-            found[place] = format('%.17g', value)
+            args[i] = format('%.17g', value)
         elseif kind ~= 'string' then
-            return nil, NOT_TEXT
+            return nil, BAD_ARGUMENT_TYPE
         end
     end
-    return found
+    return args
 end
 
 -- Return the reply to a command, or nil and the text of an error.
 local function run(...)
     local count = select('#', ...)
     local a, b, c, d = ...
-    local reply, err, status, is_full
+    local reply, err, status, is_memory_low
     if count > 0 and count < 5 and type(a) == 'string' and (count < 2 or type(b) == 'string')
         and (count < 3 or type(c) == 'string') and (count < 4 or type(d) == 'string') then
-        reply, err, status, is_full = ask(...)
+        reply, err, status, is_memory_low = execute(...)
     else
-        local found, problem = texts(count, ...)
-        if not found then
-            return nil, problem
+        local args, arg_error = to_strings(count, ...)
+        if not args then
+            return nil, arg_error
         end
-        reply, err, status, is_full = ask(unpack(found, 1, count))
+        reply, err, status, is_memory_low = execute(unpack(args, 1, count))
     end
-    if is_full then
-        restrict()
+    if is_memory_low then
+        restore_memory_limit()
     end
     if reply ~= nil then
         return reply
@@ -126,20 +126,20 @@ function redis.log(...)
         raise('ERR Invalid debug level.')
     end
     local text = ''
-    for place = 2, select('#', ...) do
-        local part = (select(place, ...))
+    for i = 2, select('#', ...) do
+        local part = (select(i, ...))
         if type(part) == 'string' or type(part) == 'number' then
-            text = text .. (place > 2 and ' ' or '') .. part
+            text = text .. (i > 2 and ' ' or '') .. part
         end
     end
     write_log(floor(level), text)
 end
 
 function redis.acl_check_cmd(...)
-    local found, problem = texts(select('#', ...), ...)
-    if not found then
-        raise(problem)
-    elseif not is_command(found[1]) then
+    local args, arg_error = to_strings(select('#', ...), ...)
+    if not args then
+        raise(arg_error)
+    elseif not is_command(args[1]) then
         raise('ERR Invalid command passed to redis.acl_check_cmd()')
     end
     return true -- the store checks what a client may do

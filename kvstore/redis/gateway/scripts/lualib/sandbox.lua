@@ -2,8 +2,8 @@
 --
 -- `state` has what a script has set for itself: `protocol`, and a list of functions that undo it.
 
-local errors, state, protected, safe, libraries, replies = ...
-local describe, to_text = errors.describe, errors.text
+local errors, state, read_only, safe, libraries, replies = ...
+local describe, to_string = errors.describe, errors.to_string
 local byte, concat, match = string.byte, table.concat, string.match
 local error, getmetatable, loadstring, next, pcall, select, setfenv, setmetatable, tostring, type, xpcall =
     error, getmetatable, loadstring, next, pcall, select, setfenv, setmetatable, tostring, type, xpcall
@@ -14,7 +14,7 @@ local globals
 
 -- Return the code as a function, or nil and an error. Lua 5.1 may free the name of the code while it still needs it. So
 -- the name is held here, up to its first byte 0, where it ends for Lua.
-local function load_text(text, name)
+local function compile(text, name)
     name = match(name, '^%Z*')
     if byte(text) == 27 then -- code that was compiled before could do anything. With a space, it is an error
         text = ' ' .. text
@@ -24,8 +24,8 @@ local function load_text(text, name)
 end
 
 function safe.loadstring(text, name)
-    text = to_text(text, 1, 'loadstring')
-    return load_text(text, name == nil and text or to_text(name, 2, 'loadstring'))
+    text = to_string(text, 1, 'loadstring')
+    return compile(text, name == nil and text or to_string(name, 2, 'loadstring'))
 end
 
 function safe.load(read, name)
@@ -33,7 +33,7 @@ function safe.load(read, name)
         errors.bad_argument(1, 'load', 'function expected, got ' .. (read == nil and 'no value' or type(read)))
     end
     local parts = {}
-    local is_done, err = pcall(function()
+    local ok, err = pcall(function()
         local part = read()
         while part ~= nil and part ~= '' do
             if type(part) ~= 'string' and type(part) ~= 'number' then
@@ -43,60 +43,60 @@ function safe.load(read, name)
             part = read()
         end
     end)
-    if not is_done then
+    if not ok then
         return nil, err
     end
-    return load_text(concat(parts), name == nil and '=(load)' or to_text(name, 2, 'load'))
+    return compile(concat(parts), name == nil and '=(load)' or to_string(name, 2, 'load'))
 end
 
 -- --- the global variables --------------------------------------------------------------------------------------------
 
 -- Return a library of Lua with some functions replaced.
-local function changed(library, replaced)
-    local found = {}
+local function with_overrides(library, overrides)
+    local copy = {}
     for name, value in next, library do
-        found[name] = replaced[name] or value
+        copy[name] = overrides[name] or value
     end
-    return found
+    return copy
 end
 
-local strings = changed(string, safe)
-local visible = {
+local strings = with_overrides(string, safe)
+local environment = {
     _VERSION = _VERSION,
     assert = assert,
-    bit = protected(libraries.bit),
-    cjson = protected(libraries.cjson),
-    cmsgpack = protected(libraries.cmsgpack),
+    bit = read_only(libraries.bit),
+    cjson = read_only(libraries.cjson),
+    cmsgpack = read_only(libraries.cmsgpack),
     collectgarbage = safe.collectgarbage,
-    coroutine = protected(libraries.coroutine),
+    coroutine = read_only(libraries.coroutine),
     error = error,
     gcinfo = gcinfo,
     getmetatable = getmetatable,
     ipairs = ipairs,
     load = safe.load,
     loadstring = safe.loadstring,
-    math = protected(changed(math, libraries.random)),
+    math = read_only(with_overrides(math, libraries.random)),
     next = next,
     pairs = pairs,
     pcall = safe.pcall,
     rawequal = rawequal,
     rawget = rawget,
     rawset = safe.rawset,
-    redis = protected(libraries.redis),
+    redis = read_only(libraries.redis),
     select = select,
     setmetatable = safe.setmetatable,
-    string = protected(strings),
-    struct = protected(libraries.struct),
-    table = protected(changed(table, safe)),
+    string = read_only(strings),
+    struct = read_only(libraries.struct),
+    table = read_only(with_overrides(table, safe)),
     tonumber = tonumber,
     tostring = tostring,
     type = type,
     unpack = safe.unpack,
     xpcall = safe.xpcall,
 }
-globals = protected(visible, protected({}))
-visible._G = globals
-setmetatable(visible, {
+globals = read_only(environment, read_only({}))
+environment._G = globals
+setmetatable(environment, {
     __index = function(_, name)
         if type(name) ~= 'string' and type(name) ~= 'number' then
             errors.fail('Second argument to luaProtectedTableError must be a string or number')
@@ -106,22 +106,22 @@ setmetatable(visible, {
 })
 
 -- The methods of strings, as in `text:upper()`.
-local of_strings = getmetatable('')
-of_strings.__index = strings
-of_strings.__metatable = protected({__index = visible.string})
+local string_metatable = getmetatable('')
+string_metatable.__index = strings
+string_metatable.__metatable = read_only({__index = environment.string})
 
 -- --- running ---------------------------------------------------------------------------------------------------------
 
 -- Return KEYS and ARGV.
-local function arguments(key_count, first, ...)
+local function split_arguments(key_count, first, ...)
     if key_count == 1 then
         return {first}, {...}
     elseif key_count == 0 then
         return {}, {first, ...}
     end
     local all, keys = {first, ...}, {}
-    for place = 1, key_count do
-        keys[place] = all[place]
+    for i = 1, key_count do
+        keys[i] = all[i]
     end
     return keys, {select(key_count, ...)}
 end
@@ -129,18 +129,18 @@ end
 -- Run a script. Returns a string, a number or nil as it is, and any other reply as a row (`replies.lua`). If
 -- `key_count` is negative, the arguments are the tables KEYS and ARGV.
 local function run(script, key_count, ...)
-    for place = #state, 1, -1 do -- undo what the last script has set
-        state[place]()
-        state[place] = nil
+    for i = #state, 1, -1 do -- undo what the last script has set
+        state[i]()
+        state[i] = nil
     end
     if key_count < 0 then
-        visible.KEYS, visible.ARGV = ...
+        environment.KEYS, environment.ARGV = ...
     else
-        visible.KEYS, visible.ARGV = arguments(key_count, ...)
+        environment.KEYS, environment.ARGV = split_arguments(key_count, ...)
     end
-    local is_done, result = xpcall(script, describe)
+    local ok, result = xpcall(script, describe)
     local kind = type(result)
-    if not is_done then
+    if not ok then
         if kind == 'table' then
             return replies.send_error(result.text, result.source, result.line)
         end
@@ -156,4 +156,4 @@ local function prepare(script)
     return setfenv(script, globals)
 end
 
-return run, prepare, visible
+return run, prepare, environment

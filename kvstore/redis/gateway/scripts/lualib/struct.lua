@@ -13,8 +13,8 @@
 local errors, bit, floats, unpack = ...
 local concat, find, floor, rep, reverse, sub =
     table.concat, string.find, math.floor, string.rep, string.reverse, string.sub
-local band, natural, read_natural = bit.band, floats.natural, floats.read_natural
-local bad_argument, fail, to_number, to_text = errors.bad_argument, errors.fail, errors.number, errors.text
+local band, write_uint, read_uint = bit.band, floats.write_uint, floats.read_uint
+local bad_argument, fail, to_number, to_string = errors.bad_argument, errors.fail, errors.to_number, errors.to_string
 local select, tonumber, type = select, tonumber, type
 
 local INTEGERS = {b = 1, h = 2, i = 4, l = 8, B = 1, H = 2, I = 4, L = 8, T = 8}
@@ -24,12 +24,12 @@ local INTEGER_BYTES_MAX = 32
 local RESULTS_MAX = 7990 -- as many as a function in C can return
 
 -- Return the number at a place of the format, or `default` if there is none, and the place after it.
-local function count_at(format, at, default)
-    local _, last = find(format, '^%d+', at)
+local function read_count(format, pos, default)
+    local _, last = find(format, '^%d+', pos)
     if not last then
-        return default, at
+        return default, pos
     end
-    local count = tonumber(sub(format, at, last))
+    local count = tonumber(sub(format, pos, last))
     if count >= 2 ^ 31 then
         fail('integral size overflow')
     end
@@ -38,30 +38,30 @@ end
 
 -- Return a function that returns the options of a format one after the other: the option, the size of its value, how
 -- many bytes stand before the value, and whether its order is big endian. It gets the number of bytes so far.
-local function options(format, name)
-    local at, alignment, is_big = 1, 1, false
+local function iterate_options(format, name)
+    local pos, alignment, big_endian = 1, 1, false
     local stop = find(format, '%z') or #format + 1
-    local function next_option(position)
-        if at >= stop then
+    local function next_option(offset)
+        if pos >= stop then
             return nil
         end
-        local option = sub(format, at, at)
+        local option = sub(format, pos, pos)
         local size = INTEGERS[option] or FLOATS[option] or 0
-        at = at + 1
+        pos = pos + 1
         if option == 'i' or option == 'I' then
-            size, at = count_at(format, at, 4)
+            size, pos = read_count(format, pos, 4)
             if size > INTEGER_BYTES_MAX then
                 fail('integral size ' .. size .. ' is larger than limit of ' .. INTEGER_BYTES_MAX)
             end
         elseif option == 'c' then
-            size, at = count_at(format, at, 1)
-            return option, size, 0, is_big
+            size, pos = read_count(format, pos, 1)
+            return option, size, 0, big_endian
         elseif option == 'x' then
-            return option, 1, 0, is_big
+            return option, 1, 0, big_endian
         elseif option == '<' or option == '>' then
-            is_big = option == '>'
+            big_endian = option == '>'
         elseif option == '!' then
-            alignment, at = count_at(format, at, 8)
+            alignment, pos = read_count(format, pos, 8)
             if alignment == 0 or band(alignment, alignment - 1) ~= 0 then
                 fail('alignment ' .. alignment .. ' is not a power of 2')
             end
@@ -71,15 +71,15 @@ local function options(format, name)
         local padding = 0
         if size > 0 and alignment > 1 then
             local aligned = size < alignment and size or alignment
-            padding = band(aligned - band(position, aligned - 1), aligned - 1)
+            padding = band(aligned - band(offset, aligned - 1), aligned - 1)
         end
-        return option, size, padding, is_big
+        return option, size, padding, big_endian
     end
     return next_option
 end
 
 -- Return the lowest bytes of a number.
-local function integer_bytes(value, size, is_big)
+local function encode_integer(value, size, big_endian)
     if value ~= value or value < -2 ^ 63 then
         value = 2 ^ 63 -- what a processor makes of it
     elseif value >= 2 ^ 64 then
@@ -88,133 +88,133 @@ local function integer_bytes(value, size, is_big)
     value = value < 0 and -floor(-value) or floor(value)
     local bytes
     if size <= 4 then
-        bytes = sub(natural(value % 2 ^ 32, 4), -size)
+        bytes = sub(write_uint(value % 2 ^ 32, 4), -size)
     else
-        bytes = sub(natural(floor(value / 2 ^ 32) % 2 ^ 32, 4) .. natural(value % 2 ^ 32, 4), -size)
+        bytes = sub(write_uint(floor(value / 2 ^ 32) % 2 ^ 32, 4) .. write_uint(value % 2 ^ 32, 4), -size)
         bytes = rep('\0', size - #bytes) .. bytes
     end
-    return is_big and bytes or reverse(bytes)
+    return big_endian and bytes or reverse(bytes)
 end
 
 -- Return the number that some bytes hold, of which the most significant one comes first.
-local function integer(bytes, is_signed)
+local function decode_integer(bytes, is_signed)
     local size = #bytes
     local high, low
     if size > 4 then
         bytes = rep('\0', 8 - size) .. sub(bytes, -8)
-        high, low = read_natural(bytes, 1, 4), read_natural(bytes, 5, 4)
+        high, low = read_uint(bytes, 1, 4), read_uint(bytes, 5, 4)
         local limit = 256 ^ (size < 8 and size - 4 or 4)
         if is_signed and high >= limit / 2 then
             high = high - limit
         end
         return high * 2 ^ 32 + low
     end
-    low = read_natural(rep('\0', 4 - size) .. bytes, 1, 4)
+    low = read_uint(rep('\0', 4 - size) .. bytes, 1, 4)
     return is_signed and size > 0 and low >= 256 ^ size / 2 and low - 256 ^ size or low
 end
 
 local struct = {}
 
 function struct.pack(format, ...)
-    format = to_text(format, 1, 'pack')
-    local parts, length, place = {}, 0, 1
-    local next_option = options(format, 'pack')
-    local option, size, padding, is_big = next_option(0)
+    format = to_string(format, 1, 'pack')
+    local parts, length, arg_index = {}, 0, 1
+    local next_option = iterate_options(format, 'pack')
+    local option, size, padding, big_endian = next_option(0)
     while option do
         if padding > 0 then
             parts[#parts + 1] = rep('\0', padding)
         end
         local part = ''
         if INTEGERS[option] or FLOATS[option] then
-            local value = (select(place, ...))
-            place = place + 1
+            local value = (select(arg_index, ...))
+            arg_index = arg_index + 1
             if type(value) ~= 'number' then
-                value = to_number(value, place, 'pack', 'nil')
+                value = to_number(value, arg_index, 'pack', 'nil')
             end
             if INTEGERS[option] then
-                part = size == 0 and '' or integer_bytes(value, size, is_big)
+                part = size == 0 and '' or encode_integer(value, size, big_endian)
             else
                 part = floats.write(value, size)
-                part = is_big and part or reverse(part)
+                part = big_endian and part or reverse(part)
             end
         elseif option == 'x' then
             part = '\0'
         elseif option == 's' or option == 'c' then
-            part = to_text((select(place, ...)), place + 1, 'pack', 'nil')
-            place = place + 1
+            part = to_string((select(arg_index, ...)), arg_index + 1, 'pack', 'nil')
+            arg_index = arg_index + 1
             if #part < size then
-                bad_argument(place + 1, 'pack', 'string too short')
+                bad_argument(arg_index + 1, 'pack', 'string too short')
             end
             part = option == 's' and part .. '\0' or size > 0 and sub(part, 1, size) or part
         end
         parts[#parts + 1] = part
         length = length + padding + #part
-        option, size, padding, is_big = next_option(length)
+        option, size, padding, big_endian = next_option(length)
     end
     return concat(parts)
 end
 
-function struct.unpack(format, data, position)
-    format, data = to_text(format, 1, 'unpack'), to_text(data, 2, 'unpack')
-    position = position == nil and 0 or floor(to_number(position, 3, 'unpack')) - 1
-    if position == -1 then
+function struct.unpack(format, data, offset)
+    format, data = to_string(format, 1, 'unpack'), to_string(data, 2, 'unpack')
+    offset = offset == nil and 0 or floor(to_number(offset, 3, 'unpack')) - 1
+    if offset == -1 then
         bad_argument(3, 'unpack', 'offset must be 1 or greater')
-    elseif position > #data and find(format, '^%Z') then
+    elseif offset > #data and find(format, '^%Z') then
         bad_argument(2, 'unpack', 'data string too short')
     end
-    local found, count = {}, 0
-    local next_option = options(format, 'unpack')
-    local option, size, padding, is_big = next_option(position)
+    local results, count = {}, 0
+    local next_option = iterate_options(format, 'unpack')
+    local option, size, padding, big_endian = next_option(offset)
     while option do
-        position = position + padding
-        if position < 0 or position + size > #data then
+        offset = offset + padding
+        if offset < 0 or offset + size > #data then
             bad_argument(2, 'unpack', 'data string too short')
         end
         local value
         if INTEGERS[option] then
-            local bytes = sub(data, position + 1, position + size)
-            value = integer(is_big and bytes or reverse(bytes), SIGNED[option])
+            local bytes = sub(data, offset + 1, offset + size)
+            value = decode_integer(big_endian and bytes or reverse(bytes), SIGNED[option])
         elseif FLOATS[option] then
-            local bytes = sub(data, position + 1, position + size)
-            value = floats.read(is_big and bytes or reverse(bytes), 1, size)
+            local bytes = sub(data, offset + 1, offset + size)
+            value = floats.read(big_endian and bytes or reverse(bytes), 1, size)
         elseif option == 'c' then
             if size == 0 then
-                size = tonumber(found[count])
+                size = tonumber(results[count])
                 if not size then
                     fail("format 'c0' needs a previous size")
                 end
                 size = floor(size)
                 count = count - 1
-                if size < 0 or position + size > #data then
+                if size < 0 or offset + size > #data then
                     bad_argument(2, 'unpack', 'data string too short')
                 end
             end
-            value = sub(data, position + 1, position + size)
+            value = sub(data, offset + 1, offset + size)
         elseif option == 's' then
-            local last = find(data, '%z', position + 1)
+            local last = find(data, '%z', offset + 1)
             if not last then
                 fail('unfinished string in data')
             end
-            value, size = sub(data, position + 1, last - 1), last - position
+            value, size = sub(data, offset + 1, last - 1), last - offset
         end
         if value then
             count = count + 1
-            found[count] = value
+            results[count] = value
             if count > RESULTS_MAX then
                 fail('stack overflow (too many results)')
             end
         end
-        position = position + size
-        option, size, padding, is_big = next_option(position)
+        offset = offset + size
+        option, size, padding, big_endian = next_option(offset)
     end
-    found[count + 1] = position + 1
-    return unpack(found, 1, count + 1)
+    results[count + 1] = offset + 1
+    return unpack(results, 1, count + 1)
 end
 
 function struct.size(format)
-    format = to_text(format, 1, 'size')
+    format = to_string(format, 1, 'size')
     local length = 0
-    local next_option = options(format, 'size')
+    local next_option = iterate_options(format, 'size')
     local option, size, padding = next_option(0)
     while option do
         if option == 's' or (option == 'c' and size == 0) then

@@ -96,7 +96,7 @@ def effects_may_come_late(patches: Patches) -> None:
 @mutant("X18n", aim="scripts")
 def trusted_guesses_are_never_checked(patches: Patches) -> None:
     """The effects of scripts do not depend on the records that the gateway has guessed to be absent."""
-    patches.rewrite(Copy, "relied_on", (", *[guess for guess in self._guessed if type(guess) is bytes]", ""))
+    patches.rewrite(Copy, "read_set", (", *[guess for guess in self._guessed if type(guess) is bytes]", ""))
 
 
 @mutant("X18o", aim="scripts")

@@ -128,7 +128,7 @@ async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
     is_listed = Mock(return_value=False)
     monkeypatch.setattr("kvstore.redis.node.commands._is_listed", is_listed)
     monkeypatch.setattr(
-        "kvstore.redis.gateway.scripts.contention._LINES_MAX", 1
+        "kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1
     )  # as if the scripts had a contested key in common
     count = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     if lister_writes:
