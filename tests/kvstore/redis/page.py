@@ -38,7 +38,7 @@ async def _knows(client: RedisClient, name: str) -> bool:
         return bool(reply != [None])
     for count in range(_ARGUMENTS_MAX + 1):
         (reply,) = await client.run((*words, *[b"x"] * count))
-        if not re.search("unknown subcommand|here is only", str(reply)):
+        if not re.search("unknown subcommand|Only ACL WHOAMI", str(reply)):
             return True
     return False
 

@@ -43,7 +43,7 @@ def test_commands_are_the_same_however_the_bytes_arrive() -> None:
         (b"\0" * 70_000, "too big inline request"),
         (b"*" + b"\0" * 70_000, "too big inline request"),
         (b"*1\r\n" + b"\0" * 70_000, "too big inline request"),
-        (b"POST / HTTP/1.1\r\nHost: localhost:6379\r\n\r\n", "this is a request of a browser"),
+        (b"POST / HTTP/1.1\r\nHost: localhost:6379\r\n\r\n", "unexpected HTTP request, possibly from a browser"),
     ],
 )
 def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None:

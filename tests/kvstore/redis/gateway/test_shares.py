@@ -147,9 +147,9 @@ async def test_countless_short_lines_take_several_loop_iterations(
 async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (gateway, _):
         client = await logged_in(gateway, "none")
-        assert "ask for less" in await client.run("COMMAND", "INFO", *["GET"] * 10_000)
+        assert "send fewer" in await client.run("COMMAND", "INFO", *["GET"] * 10_000)
         for command in ("SUBSCRIBE", "UNSUBSCRIBE"):
-            assert "ask for less" in await client.run(command, *[b"a"] * 50_001)
+            assert "send fewer" in await client.run(command, *[b"a"] * 50_001)
 
 
 def test_a_command_of_many_large_arguments_is_refused_early() -> None:

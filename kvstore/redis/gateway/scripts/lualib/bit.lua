@@ -1,14 +1,14 @@
--- The library `bit`: operations on 32 bits.
+-- The `bit` library: 32-bit bitwise operations.
 
 local errors = ...
 local floor, format, frexp, select, type = math.floor, string.format, math.frexp, select, type
 local to_number, sub, upper = errors.to_number, string.sub, string.upper
 
 local MODULUS = 2 ^ 32
--- A double between 2^52 and 2^53 has no digits after the point. So this addition rounds.
+-- Doubles between 2^52 and 2^53 have no fractional part, so adding this rounds to an integer.
 local ROUNDING_BIAS = 2 ^ 52 + 2 ^ 51
 
--- Return the 32 bits of an argument, as a number from 0 on.
+-- Convert an argument to an unsigned 32-bit integer.
 local function to_uint32(value, arg_index, name)
     if type(value) ~= 'number' then
         value = to_number(value, arg_index, name)
@@ -19,15 +19,15 @@ local function to_uint32(value, arg_index, name)
     elseif value ~= value or value == 1 / 0 or value == -1 / 0 then
         return 0
     end
-    return (frexp(value < 0 and -value or value) * 2 ^ 53) % MODULUS -- the last bits of a double that is too large
+    return (frexp(value < 0 and -value or value) * 2 ^ 53) % MODULUS -- out of range: use the low mantissa bits
 end
 
--- Return bits as the signed number that scripts get.
+-- Reinterpret an unsigned 32-bit integer as signed.
 local function to_signed(value)
     return value < 2 ^ 31 and value or value - MODULUS
 end
 
--- AND[16 * a + b] is `a and b`, for numbers of four bits.
+-- AND[16 * a + b] is the bitwise AND of the 4-bit numbers a and b.
 local AND = {}
 for a = 0, 15 do
     for b = 0, 15 do
@@ -41,7 +41,7 @@ for a = 0, 15 do
     end
 end
 
--- Masks such as 255, and the number after each. To apply one of them is a division.
+-- Maps each mask 2^n - 1 to 2^n, so that applying it takes a single modulo.
 local MASKS = {}
 for size = 0, 32 do
     MASKS[2 ^ size - 1] = 2 ^ size
@@ -61,7 +61,7 @@ local function band(a, b)
     return result
 end
 
--- Return a function of any number of arguments that joins them two by two.
+-- Return a variadic function that reduces its arguments with `operator`.
 local function variadic(name, operator)
     return function(...)
         local result = to_uint32((...), 1, name)
@@ -72,7 +72,7 @@ local function variadic(name, operator)
     end
 end
 
--- Return a function that moves the bits of its first argument, by 0 to 31 places.
+-- Return a function that shifts its first argument by 0 to 31 bits.
 local function shift_function(name, shift)
     return function(value, count)
         return to_signed(shift(to_uint32(value, 1, name), to_uint32(count, 2, name) % 32))
@@ -128,7 +128,7 @@ function bit.bswap(value)
     return to_signed(swapped)
 end
 
--- A negative count asks for capital letters.
+-- A negative count selects uppercase digits.
 function bit.tohex(value, ...)
     local digits = format('%08x', to_uint32(value, 1, 'tohex'))
     local count = select('#', ...) == 0 and 8 or to_signed(to_uint32((...), 2, 'tohex'))

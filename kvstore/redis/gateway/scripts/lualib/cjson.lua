@@ -1,4 +1,4 @@
--- The library `cjson`: values as JSON.
+-- The `cjson` library: JSON encoding and decoding.
 
 local errors, state = ...
 local byte, char, concat, find, floor, format, gsub, lower, match, sub = string.byte, string.char, table.concat,
@@ -8,31 +8,31 @@ local next, select, tonumber, type = next, select, tonumber, type
 
 local INTEGER_MAX = 2 ^ 31 - 1
 local INFINITY = 1 / 0
-local DEPTH_MAX = 4000 -- whatever a script sets: the stack has no room for much more
+local DEPTH_MAX = 4000 -- hard limit, regardless of settings, to avoid a stack overflow
 
--- JSON's null. In Redis it is a null pointer, and looks like this.
+-- JSON null, which prints like the null pointer that Redis uses.
 local null = newproxy(true)
 getmetatable(null).__tostring = function()
     return 'userdata: (nil)'
 end
 getmetatable(null).__metatable = false
 
--- What a script can set, for itself.
+-- Default settings. A script's changes last only for that script.
 local DEFAULTS = {
-    decode_invalid_numbers = true, -- nan, inf, hexadecimal numbers and those that begin with 0
+    decode_invalid_numbers = true, -- accept nan, inf, hexadecimal and leading zeros
     decode_max_depth = 1000,
-    encode_invalid_numbers = false, -- true: nan and inf as they are. 'null': null instead of them
-    encode_keep_buffer = true, -- changes nothing here
+    encode_invalid_numbers = false, -- true emits nan and inf literally; 'null' emits null
+    encode_keep_buffer = true, -- ignored
     encode_max_depth = 1000,
     encode_number_precision = 14,
-    -- An array whose last index is above `safe`, and above `ratio` times its count, is an object if `convert` is true.
-    -- Otherwise it is an error.
+    -- An array is too sparse if its last index exceeds both `sparse_safe` and `sparse_ratio` times its element count.
+    -- It is encoded as an object if `sparse_convert` is true, and is an error otherwise.
     sparse_convert = false,
     sparse_ratio = 2,
     sparse_safe = 10,
 }
 
--- --- writing --------------------------------------------------------------------------------------------------------
+-- --- encoding -------------------------------------------------------------------------------------------------------
 
 local ESCAPED = '[%c"/\\\127]'
 local ESCAPES = {['"'] = '\\"', ['/'] = '\\/', ['\\'] = '\\\\', ['\127'] = '\\u007f'}
@@ -63,7 +63,7 @@ local function encode_number(settings, number)
     return format('%.' .. settings.encode_number_precision .. 'g', number)
 end
 
--- Return the last index of an array, or 0 if the table has to be an object.
+-- Return the last index of an array, or 0 if the table must be encoded as an object.
 local function last_index(settings, tbl)
     local last, count = 0, 0
     for key in next, tbl do
@@ -83,8 +83,7 @@ local function last_index(settings, tbl)
     return last
 end
 
--- Add the parts of a value to `parts`, and return how many there are then. `names` has the names of members that were
--- written before.
+-- Append a value's encoding to `parts` and return the new part count. `key_cache` memoises encoded object keys.
 local function encode(settings, value, depth, parts, count, key_cache)
     local kind = type(value)
     count = count + 1
@@ -127,13 +126,13 @@ local function encode(settings, value, depth, parts, count, key_cache)
                 parts[count] = ','
             end
         end
-        count = count == initial_count and count + 1 or count -- the last comma goes
+        count = count == initial_count and count + 1 or count -- overwrite the trailing comma, if any
         parts[count] = last > 0 and ']' or '}'
     end
     return count
 end
 
--- --- reading --------------------------------------------------------------------------------------------------------
+-- --- decoding -------------------------------------------------------------------------------------------------------
 
 local PUNCTUATION = {
     ['{'] = 'T_OBJ_BEGIN', ['}'] = 'T_OBJ_END', ['['] = 'T_ARR_BEGIN', [']'] = 'T_ARR_END', [':'] = 'T_COLON',
@@ -143,13 +142,13 @@ local KEYWORDS = {t = 'true', f = 'false', n = 'null'}
 local UNESCAPES = {
     ['"'] = '"', ['\\'] = '\\', ['/'] = '/', b = '\b', f = '\f', n = '\n', r = '\r', t = '\t',
 }
--- Numbers that only C reads, the longest form first. The text is in small letters.
+-- Number formats accepted by C's strtod, longest first. They are matched against lowercased input.
 local NUMBER_PATTERNS = {
     '^[+-]?0x%x+%.?%x*p[+-]?%d+', '^[+-]?0x%x+%.?%x*', '^[+-]?infinity', '^[+-]?inf', '^[+-]?nan',
     '^[+-]?%d+%.?%d*e[+-]?%d+', '^[+-]?%d+%.?%d*', '^[+-]%.%d+e[+-]?%d+', '^[+-]%.%d+',
 }
 
--- Return the bytes of a character.
+-- Encode a code point as UTF-8.
 local function utf8(code)
     if code < 0x80 then
         return char(code)
@@ -166,12 +165,12 @@ local function syntax_error(expected, found, pos)
     fail('Expected ' .. expected .. ' but found ' .. found .. ' at character ' .. pos)
 end
 
--- Return the character for the escape `\u` at a place, and the place after it. Returns nil if it is not valid.
+-- Decode the `\u` escape at `pos`. Return the character and the next position, or nil if it is invalid.
 local function read_unicode_escape(text, pos)
     local code = tonumber(match(text, '^\\u(%x%x%x%x)', pos) or '', 16)
     if not code or (code >= 0xdc00 and code < 0xe000) then
         return nil
-    elseif code >= 0xd800 and code < 0xdc00 then -- the first half of a character
+    elseif code >= 0xd800 and code < 0xdc00 then -- high surrogate
         local second = tonumber(match(text, '^\\u(%x%x%x%x)', pos + 6) or '', 16)
         if not second or second < 0xdc00 or second >= 0xe000 then
             return nil
@@ -181,7 +180,7 @@ local function read_unicode_escape(text, pos)
     return utf8(code), pos + 6
 end
 
--- Return the string whose first quote is at `at`, and the place after it. `wanted` is for errors.
+-- Parse the string whose opening quote is at `pos`. Return it and the next position. `expected` is used in errors.
 local function read_string(text, pos, expected)
     local from = pos + 1
     local stop = find(text, '["\\]', from)
@@ -211,7 +210,7 @@ local function read_string(text, pos, expected)
     end
 end
 
--- Return the number at a place, and the place after it. Returns nil if there is none.
+-- Return the number at `pos` and the next position, or nil if there is none.
 local function read_number(settings, text, pos)
     if not settings.decode_invalid_numbers and (find(text, '^-?0[%dxX]', pos) or find(text, '^-?[+iInN]', pos)) then
         return nil
@@ -229,7 +228,7 @@ local function read_number(settings, text, pos)
     end
 end
 
--- Raise the error for a token that is not expected at a place.
+-- Raise an error that describes the unexpected token at `pos`.
 local function fail_on_token(settings, text, pos, expected)
     local first = sub(text, pos, pos)
     local word = KEYWORDS[first]
@@ -247,21 +246,20 @@ local function fail_on_token(settings, text, pos, expected)
     syntax_error(expected, token or 'invalid token', pos)
 end
 
--- Return the place of the next token. After the last one, that is the place after the text.
+-- Return the position of the next token, or #text + 1 at the end of the input.
 local function skip_whitespace(text, pos)
     return find(text, '[^ \t\r\n]', pos) or #text + 1
 end
 
--- Most strings and numbers are plain, and a comma or the end follows. One match then finds all of it: the value, the
--- mark that follows, and the place of the next token.
+-- Fast path for simple strings and numbers: one match captures the value, its delimiter and the next token's position.
 local PLAIN_STRING = '^"([^"\\]*)"[ \t\r\n]*([%]},])[ \t\r\n]*()'
 local PLAIN_NUMBER = '^(-?%d+%.?%d*)[ \t\r\n]*([%]},])[ \t\r\n]*()'
 local PLAIN_NAME = '^"([^"\\]*)"[ \t\r\n]*:[ \t\r\n]*()'
 
 local read_value
 
--- Return the value at a place, the mark after it, and the place of the next token. `stop` is the mark that may end the
--- list in which it stands, and `wanted` is for errors.
+-- Return the value at `pos`, the delimiter after it, and the position of the next token. `closer` is the closing
+-- bracket of the enclosing array or object, and `expected` is used in errors.
 local function read_element(settings, text, pos, depth, closer, expected)
     local first = byte(text, pos)
     local value, delimiter, next_pos
@@ -321,7 +319,7 @@ local function read_array(settings, text, pos, depth)
     return array, pos
 end
 
--- Return the value that begins at `at`, and the place after it.
+-- Return the value at `pos` and the next position.
 function read_value(settings, text, pos, depth)
     local first = byte(text, pos)
     if first == 34 then
@@ -345,16 +343,16 @@ function read_value(settings, text, pos, depth)
     return number, next_pos
 end
 
--- --- the library ----------------------------------------------------------------------------------------------------
+-- --- public interface -----------------------------------------------------------------------------------------------
 
--- Raise an error if a function got more arguments than it takes.
+-- Raise an error if a function received more than `count` arguments.
 local function check_arg_count(count, name, ...)
     if select('#', ...) > count then
         bad_argument(count + 1, name, 'found too many arguments')
     end
 end
 
--- Return a new library, with settings of its own.
+-- Return a library instance with its own settings.
 local function create()
     local settings = {}
     local function reset()

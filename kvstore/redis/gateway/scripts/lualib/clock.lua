@@ -1,18 +1,18 @@
--- The end of a script's time.
+-- Enforcement of the script time limit, including inside coroutines.
 
 local errors, should_abort = ...
 local bad_argument, fail, relocate = errors.bad_argument, errors.fail, errors.relocate
 local clock, create, resume, sethook = os.clock, coroutine.create, coroutine.resume, debug.sethook
 local error, type = error, type
 
--- After this number of instructions, Lua looks at the clock. It asks Python only once in a while, because Python may be busy.
+-- The hook checks the clock every INSTRUCTIONS instructions. It polls Python less often, because Python may be busy.
 local INSTRUCTIONS = 5000
 local POLL_INTERVAL_S = 0.01
 
 local is_stopped, polled_at = false, 0
 
 local function stop()
-    error('the time of the script is over', 0)
+    error('the script timed out', 0)
 end
 
 local function check()
@@ -25,13 +25,13 @@ local function check()
         is_stopped = should_abort()
     end
     if is_stopped then
-        sethook(check, '', 1) -- the next instruction raises it again. So the script cannot catch it for good
+        sethook(check, '', 1) -- raise again on every instruction, so that pcall cannot suppress the error
         stop()
     end
 end
 sethook(check, '', INSTRUCTIONS)
 
--- Each coroutine counts its own instructions. So after the end, none of them may begin or go on.
+-- Each coroutine has its own instruction counter, so none may be created or resumed after a timeout.
 local coroutines = {running = coroutine.running, status = coroutine.status, yield = coroutine.yield}
 
 local function create_with_hook(body, name)
@@ -41,7 +41,8 @@ local function create_with_hook(body, name)
         stop()
     end
     local co = create(body)
-    -- Lua never forgets this, so each coroutine leaves some bytes. When they fill half the memory, Lua begins anew.
+    -- Lua never frees hook entries, so each coroutine leaks a few bytes. The runtime is replaced if they fill half of
+    -- its memory.
     sethook(co, check, '', INSTRUCTIONS)
     return co
 end

@@ -1,4 +1,4 @@
--- The library `cmsgpack`: values in the format MessagePack.
+-- The `cmsgpack` library: MessagePack encoding and decoding.
 
 local errors, floats, unpack = ...
 local byte, char, concat, floor, frexp, sub = string.byte, string.char, table.concat, math.floor, math.frexp, string.sub
@@ -6,20 +6,20 @@ local bad_argument, fail, to_number, to_string = errors.bad_argument, errors.fai
 local write_uint, read_float, read_uint, write_float = floats.write_uint, floats.read, floats.read_uint, floats.write
 local next, select, type = next, select, type
 
--- Tables below this depth become nil. So a table that contains itself has an end.
+-- Tables nested deeper than this are encoded as nil, which also breaks cycles.
 local DEPTH_MAX = 16
-local RESULTS_MAX = 7990 -- as many as a function in C can return
-local READ_DEPTH_MAX = 4000 -- the stack has no room for much more
+local RESULTS_MAX = 7990 -- the most that a C function can return
+local READ_DEPTH_MAX = 4000 -- avoids a stack overflow
 local TOO_MANY = 'stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)'
 local INFINITY = 1 / 0
 
--- --- writing --------------------------------------------------------------------------------------------------------
+-- --- encoding -------------------------------------------------------------------------------------------------------
 
--- Return the bytes of a length, for the first of the types that has room for it. A small length is a part of the type.
+-- Encode a type tag and length in the smallest format that fits. The fix formats embed the length in the tag.
 local function encode_header(length, fix_tag, fix_max, tag16, tag32)
     if length <= fix_max then
         return char(fix_tag + length)
-    elseif length < 2 ^ 8 and fix_tag == 0xa0 then -- only strings have this type
+    elseif length < 2 ^ 8 and fix_tag == 0xa0 then -- only strings have an 8-bit format
         return char(0xd9, length)
     elseif length < 2 ^ 16 then
         return char(tag16) .. write_uint(length, 2)
@@ -55,7 +55,7 @@ local function encode_number(value)
     if value % 1 == 0 and value >= -2 ^ 63 and value < 2 ^ 63 then
         return encode_integer(value)
     end
-    if (value == INFINITY or value == -INFINITY or frexp(value) * 2 ^ 24 % 1 == 0) then -- it may be an exact float
+    if (value == INFINITY or value == -INFINITY or frexp(value) * 2 ^ 24 % 1 == 0) then -- may fit a float32 exactly
         local bytes = write_float(value, 4)
         if read_float(bytes, 1, 4) == value then
             return '\202' .. bytes
@@ -64,7 +64,7 @@ local function encode_number(value)
     return '\203' .. write_float(value, 8)
 end
 
--- Return how many elements a table has, and whether their keys are the numbers from 1 on.
+-- Return a table's element count, and whether its keys are exactly 1..count.
 local function count_elements(tbl)
     local count, last, is_array = 0, 0, true
     for key in next, tbl do
@@ -78,10 +78,10 @@ local function count_elements(tbl)
     return count, is_array and last == count
 end
 
--- Add the bytes of a value to `parts`.
+-- Append a value's encoding to `parts`.
 local function encode(parts, value, depth)
     local kind = type(value)
-    local part = '\192' -- nil, and whatever else has no bytes
+    local part = '\192' -- nil, also used for unsupported types
     if kind == 'string' then
         parts[#parts + 1] = encode_header(#value, 0xa0, 31, 0xda, 0xdb)
         part = value
@@ -126,9 +126,9 @@ function cmsgpack.pack(...)
     return concat(parts)
 end
 
--- --- reading --------------------------------------------------------------------------------------------------------
+-- --- decoding -------------------------------------------------------------------------------------------------------
 
--- Raise an error if the text has less than `size` bytes from `at` on.
+-- Raise an error unless `size` bytes are available at `pos`.
 local function require_bytes(data, pos, size)
     if pos + size - 1 > #data then
         fail('Missing bytes in input.')
@@ -161,7 +161,7 @@ local function read_map(data, pos, count, depth)
     return map, pos
 end
 
--- Types whose length follows, with its size in bytes.
+-- Length-prefixed types: tag -> {reader, size of the length field in bytes}.
 local LENGTH_PREFIXED = {
     [0xd9] = {read_string, 1}, [0xda] = {read_string, 2}, [0xdb] = {read_string, 4},
     [0xdc] = {read_array, 2}, [0xdd] = {read_array, 4}, [0xde] = {read_map, 2}, [0xdf] = {read_map, 4},
@@ -170,7 +170,7 @@ local UNSIGNED = {[0xcc] = 1, [0xcd] = 2, [0xce] = 4}
 local SIGNED = {[0xd0] = 1, [0xd1] = 2, [0xd2] = 4}
 local FLOATS = {[0xca] = 4, [0xcb] = 8}
 
--- Return the value that begins at `at`, and the place after it.
+-- Return the value at `pos` and the next position.
 function read(data, pos, depth)
     local tag = byte(data, pos)
     if not tag then
@@ -208,7 +208,7 @@ function read(data, pos, depth)
         require_bytes(data, pos, size)
         local value = read_uint(data, pos, size)
         return SIGNED[tag] and value >= 256 ^ size / 2 and value - 256 ^ size or value, pos + size
-    elseif tag == 0xcf or tag == 0xd3 then -- Redis reads unsigned ones as signed ones as well
+    elseif tag == 0xcf or tag == 0xd3 then -- like Redis, read uint64 as signed
         require_bytes(data, pos, 8)
         local high = read_uint(data, pos, 4)
         return (high >= 2 ^ 31 and high - 2 ^ 32 or high) * 2 ^ 32 + read_uint(data, pos + 4, 4), pos + 8
@@ -216,8 +216,8 @@ function read(data, pos, depth)
     fail('Bad data format in input.')
 end
 
--- Return at most `limit` values from a place on. Before them stands the place after them, or -1 at the end. If `limit`
--- and `offset` are 0, return all values and no place.
+-- Return the next offset (-1 at the end), followed by up to `limit` values read from `offset`. If `limit` and `offset`
+-- are both 0, return all values and no offset.
 local function read_all(data, limit, offset)
     if offset < 0 or limit < 0 then
         fail('Invalid request to unpack with offset of ' .. offset .. ' and limit of ' .. #data .. '.')

@@ -1,14 +1,14 @@
--- Errors of the functions that scripts call. In Redis these functions are written in C, and their errors name the line
--- of the script. Here they are written in Lua, so each error has to look for that line.
+-- Error reporting for library functions. Redis implements them in C, so their errors cite the calling line of the
+-- script. Here they are written in Lua, and must walk the stack to find that line.
 
 local error, find, getinfo, match, sub = error, string.find, debug.getinfo, string.match, string.sub
 local tonumber, tostring, type = tonumber, tostring, type
 
--- The name of all code in this folder, as Lua writes it in errors.
+-- The chunk name of all code in this directory, as it appears in error messages.
 local CHUNK_NAME = '[redis]'
 local INTERNAL_LOCATION = '^%[redis%]:%d+: '
 
--- Return what Lua knows about the innermost function that is not ours. `level` is where to begin, seen from the caller.
+-- Return debug information for the innermost frame outside this library, starting at `level` relative to the caller.
 local function user_frame(level)
     level = level + 1
     local frame = getinfo(level, 'Sl')
@@ -19,30 +19,30 @@ local function user_frame(level)
     return frame
 end
 
--- Return the beginning of an error that was raised there, such as `user_script:1: `.
+-- Return a frame's error prefix, such as `user_script:1: `.
 local function format_location(frame)
     return frame and frame.currentline > 0 and frame.short_src .. ':' .. frame.currentline .. ': ' or ''
 end
 
 local errors = {}
 
--- Raise an error that names the line of the script.
+-- Raise an error attributed to the calling line of the script.
 function errors.fail(text)
     error(format_location(user_frame(1)) .. text, 0)
 end
 
--- Raise the error for an argument that a function does not take.
+-- Raise Lua's standard "bad argument" error.
 function errors.bad_argument(arg_index, name, problem)
     errors.fail('bad argument #' .. arg_index .. " to '" .. name .. "' (" .. problem .. ')')
 end
 
--- Raise the error for an argument of the wrong type. `missing` is what an argument that is not there counts as.
+-- Raise an error for an argument of the wrong type. `missing` is the type name to report for nil.
 local function type_error(expected, value, arg_index, name, missing)
     local actual = value == nil and (missing or 'no value') or type(value)
     errors.bad_argument(arg_index, name, expected .. ' expected, got ' .. actual)
 end
 
--- Return an argument as a string. Like the functions in C, this takes numbers as well.
+-- Coerce an argument to a string. As in Lua's C functions, numbers are accepted.
 function errors.to_string(value, arg_index, name, missing)
     if type(value) == 'number' then
         return tostring(value)
@@ -52,12 +52,12 @@ function errors.to_string(value, arg_index, name, missing)
     return value
 end
 
--- Return an argument as a number. A string may hold one.
+-- Coerce an argument to a number. Numeric strings are accepted.
 function errors.to_number(value, arg_index, name, missing)
     return tonumber(value) or type_error('number', value, arg_index, name, missing)
 end
 
--- Return an error with `place` instead of the line in this folder where a function in C has raised it.
+-- If an error message starts with a location inside this library, replace it with `location`.
 local function relocate(err, location)
     if type(err) == 'string' and sub(err, 1, #CHUNK_NAME) == CHUNK_NAME and find(err, INTERNAL_LOCATION) then
         return location .. match(err, INTERNAL_LOCATION .. '(.*)')
@@ -66,10 +66,10 @@ local function relocate(err, location)
 end
 errors.relocate = relocate
 
--- Return the text of an error that ends the script, and the source and line where it was raised. `xpcall` calls this.
+-- The `xpcall` handler for scripts. Return the message, source and line of an uncaught error.
 function errors.describe(err)
     local level = 2
-    if getinfo(level, 'S').what == 'C' then -- `error` or another function in C. The line is that of its caller
+    if getinfo(level, 'S').what == 'C' then -- raised by `error` or another C function, so use its caller's line
         level = 3
     end
     local frame = user_frame(level)

@@ -1,5 +1,4 @@
--- Numbers as the bytes of IEEE 754, and whole numbers as bytes. `struct` and `cmsgpack` use them. The most significant
--- byte comes first.
+-- Big-endian encoding of IEEE 754 floats and unsigned integers, for `struct` and `cmsgpack`.
 
 local byte, char, floor, frexp, ldexp = string.byte, string.char, math.floor, math.frexp, math.ldexp
 local tostring = tostring
@@ -7,7 +6,7 @@ local tostring = tostring
 local INFINITY = 1 / 0
 local floats = {}
 
--- Return the bytes of a whole number from 0 on.
+-- Encode an unsigned integer in `size` bytes.
 local function write_uint(value, size)
     if size == 4 then
         return char(floor(value / 2 ^ 24) % 256, floor(value / 2 ^ 16) % 256, floor(value / 256) % 256, value % 256)
@@ -20,9 +19,8 @@ local function write_uint(value, size)
 end
 floats.write_uint = write_uint
 
--- Return the bytes of a float (`size` 4) or a double (8).
+-- Encode a float (`size` 4) or a double (`size` 8).
 function floats.write(value, size)
-    -- How many bits the fraction has, and the largest exponent.
     local fraction_bits, bias = 52, 1023
     if size == 4 then
         fraction_bits, bias = 23, 127
@@ -37,7 +35,7 @@ function floats.write(value, size)
     elseif value ~= INFINITY and value ~= -INFINITY then
         fraction, exponent = frexp(value < 0 and -value or value)
         exponent = exponent + bias - 1
-        -- Very small numbers have no leading 1, and fewer bits.
+        -- Subnormal numbers have no implicit leading 1, and less precision.
         local bits = exponent > 0 and fraction_bits + 1 or fraction_bits + exponent
         local scaled = ldexp(fraction, bits)
         fraction = floor(scaled)
@@ -63,7 +61,7 @@ function floats.write(value, size)
     return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 20 + floor(fraction / 2 ^ 32), 4) .. write_uint(fraction % 2 ^ 32, 4)
 end
 
--- Return the whole number from 0 on that the bytes from `at` on hold.
+-- Decode the unsigned integer of `size` bytes at `pos`.
 local function read_uint(data, pos, size)
     if size == 4 then
         local a, b, c, d = byte(data, pos, pos + 3)
@@ -78,7 +76,7 @@ local function read_uint(data, pos, size)
 end
 floats.read_uint = read_uint
 
--- Return the float or double that the bytes from `at` on hold.
+-- Decode the float or double at `pos`.
 function floats.read(data, pos, size)
     local high = read_uint(data, pos, 4)
     local sign = 1

@@ -1,14 +1,14 @@
--- Libraries of functions: `redis.register_function`, and the global variables that a library sees.
+-- Function libraries: `redis.register_function`, and the globals that a library sees.
 --
--- The code of a library runs again before each call of a function. So its variables keep nothing from one call to the
--- next. The earlier call may have had another access key, or may not have taken effect.
+-- A library's code is rerun before every function call, so no state carries over between calls. The previous call may
+-- have used another access key, or may never have committed.
 
 local read_only, environment, known_flags = ...
 local find, lower = string.find, string.lower
 local error, ipairs, next, select, setfenv, type = error, ipairs, next, select, setfenv, type
 
 local REGISTER = 'redis.register_function'
-local registered -- the functions so far, in order and by name. It is nil unless a library loads
+local registered -- functions by index and by name; nil except while a library is loading
 
 local function ensure(condition, message)
     if not condition then
@@ -22,7 +22,7 @@ local function check_string(value, message)
     return value .. ''
 end
 
--- Return the function that a table of named arguments describes.
+-- Validate a table of named arguments and return the function's definition.
 local function parse_definition(options)
     ensure(type(options) == 'table', 'calling ' .. REGISTER
         .. ' with a single argument is only applicable to Lua table (representing named arguments).')
@@ -76,8 +76,8 @@ local load_environment = setmetatable({redis = read_only(setmetatable(redis, str
 local globals_metatable = {}
 local globals = read_only(setmetatable({}, globals_metatable))
 
--- Return a script that loads a compiled library, and calls the function that its last argument names. Without
--- arguments, the script returns the name, the description and the flags of each function.
+-- Return a script that loads a compiled library and calls the function named by its last argument. Without arguments,
+-- the script returns the name, description and flags of every function.
 return function(library)
     setfenv(library, globals)
     return function()

@@ -1,4 +1,4 @@
--- Tables that scripts cannot change, and those functions of Lua 5.1 that need care in the hands of a script.
+-- Read-only tables, and safe wrappers for the Lua 5.1 functions that a script could abuse.
 
 local errors = ...
 local fail, relocate = errors.fail, errors.relocate
@@ -6,18 +6,17 @@ local find, gmatch, gsub, insert, match = string.find, string.gmatch, string.gsu
 local collectgarbage, error, pcall, rawset, setmetatable, tonumber, type, unpack =
     collectgarbage, error, pcall, rawset, setmetatable, tonumber, type, unpack
 
--- `unpack` crashes if it gets a range of more than 2^31 elements. No function takes more than these.
+-- `unpack` crashes on a range of more than 2^31 elements. No function accepts more arguments than this limit.
 local UNPACKED_MAX = 7999
--- For each character of a pattern, Lua needs some bytes of the stack. It does not check that there is room.
+-- Pattern matching uses stack space for each character of the pattern, and does not check for overflow.
 local PATTERN_BYTES_MAX = 10000
 local READ_ONLY = 'Attempt to modify a readonly table'
 
 local is_read_only = {}
 local safe = {}
 
--- Return an empty table that shows the content of another one. Its metatable finds what is read, and refuses what is
--- written. `rawset` and `table.insert` go around a metatable, so they have to check. A script that asks for the
--- metatable gets `metatable`.
+-- Return a read-only proxy for `content`, for which `getmetatable` returns `metatable`. `rawset` and `table.insert`
+-- bypass metatables, so their wrappers check for proxies explicitly.
 local function read_only(content, metatable)
     local proxy = setmetatable({}, {
         __index = content,
@@ -51,7 +50,7 @@ function safe.insert(tbl, ...)
     return insert(tbl, ...)
 end
 
--- Return whether a number has room in 32 bits. NaN has not.
+-- Return whether a number fits in 32 bits. NaN does not.
 local function fits_int32(number)
     return number >= -2 ^ 31 and number < 2 ^ 31
 end
@@ -96,7 +95,7 @@ function safe.gsub(text, pattern, replacement, count)
     return gsub(text, pattern, replacement, count)
 end
 
--- A script may collect its garbage, but not set how Lua does it.
+-- A script may trigger garbage collection, but not reconfigure it.
 function safe.collectgarbage(option, value)
     if option == 'stop' or option == 'restart' or option == 'setpause' or option == 'setstepmul' then
         return 0
@@ -104,7 +103,7 @@ function safe.collectgarbage(option, value)
     return collectgarbage(option or 'collect', value or 0)
 end
 
--- Redis's `pcall` returns only the text of an error that has one.
+-- As in Redis, `pcall` returns only the message of an error table that has one.
 local function finish_pcall(ok, ...)
     if ok then
         return true, ...
@@ -118,8 +117,8 @@ function safe.pcall(...)
     return finish_pcall(pcall(...))
 end
 
--- Lua's own `xpcall` runs the handler at the place of the error. If the error was the end of the script's time, nothing
--- could end the handler any more.
+-- Run the handler after unwinding. The built-in `xpcall` runs it where the error was raised, and if that is inside the
+-- timeout hook, nothing could interrupt it.
 local function finish_xpcall(handler, ok, ...)
     if ok then
         return true, ...

@@ -1,18 +1,18 @@
--- `math.random` as Redis has it: the same numbers on every machine, if a script has set the seed.
+-- A Redis-compatible `math.random`, which yields the same sequence on every machine for a given seed.
 
 local errors, state, default_seed = ...
 local bad_argument, fail, to_number = errors.bad_argument, errors.fail, errors.to_number
 local floor, select = math.floor, select
 
 local MAX = 2 ^ 31 - 1
--- Each number follows from the one before: (FACTOR * number + 11) modulo 2^48. Both are kept in halves of 24 bits.
+-- A linear congruential generator: state = (FACTOR * state + 11) mod 2^48. Both numbers are split into 24-bit halves.
 local FACTOR_HIGH, FACTOR_LOW = 0x5de, 0xece66d
 
--- The script's own numbers, once it has set a seed. Otherwise, scripts get what follows after the last script.
+-- A script that sets a seed gets a private state. All other scripts continue the shared sequence.
 local private_high, private_low
 local high, low
 
--- Return the two halves of the first number.
+-- Return the two halves of the initial state.
 local function initial_state(seed)
     seed = seed % 2 ^ 32
     return floor(seed / 256), seed % 256 * 2 ^ 16 + 0x330e
@@ -38,7 +38,7 @@ local function next_float()
     return value % MAX / MAX
 end
 
--- Return an argument as a C function gets it: a whole number of 32 bits.
+-- Coerce an argument to a signed 32-bit integer, as a C function would.
 local function to_int32(value, arg_index, name)
     value = to_number(value, arg_index, name)
     value = (value < 0 and -floor(-value) or floor(value)) % 2 ^ 32

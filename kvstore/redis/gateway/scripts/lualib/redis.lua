@@ -1,8 +1,8 @@
--- The library `redis`: commands, replies and settings.
+-- The `redis` library: commands, replies and settings.
 --
--- `ask(name, ...)` runs a command and returns up to four values: its reply; the text of an error, or false if the
--- script has to stop; the text of a status; and true if memory is short. It only takes strings: for a table, Lua would
--- need memory at a moment when it must not fail.
+-- `execute(name, ...)` runs a command and returns up to four values: the reply; an error message, or false if the
+-- script must abort; a status message; and true if memory is low. It accepts only strings, because passing a table
+-- would make Lua allocate at a point where it must not fail.
 
 local state, execute, restore_memory_limit, is_command, digest, write_log, set_protocol = ...
 local floor, format, gsub, match = math.floor, string.format, string.gsub, string.match
@@ -12,12 +12,12 @@ local VERSION, VERSION_NUMBER = '7.0.15', 0x7000f
 local BAD_ARGUMENT_TYPE = 'ERR Lua redis lib command arguments must be strings or integers'
 local NO_ARGUMENTS = 'ERR Please specify at least one argument for this redis lib call'
 
--- Raise an error as Redis's own functions do. The line of the script is added when the script ends.
+-- Raise an error as Redis's built-in functions do. The script's line number is added if it goes uncaught.
 local function raise(text)
     error({err = text}, 0)
 end
 
--- Return the arguments of a command as strings, or nil and the text of an error.
+-- Return a command's arguments as strings, or nil and an error message.
 local function to_strings(count, ...)
     if count == 0 then
         return nil, NO_ARGUMENTS
@@ -35,7 +35,7 @@ local function to_strings(count, ...)
     return args
 end
 
--- Return the reply to a command, or nil and the text of an error.
+-- Return a command's reply, or nil and an error message.
 local function run(...)
     local count = select('#', ...)
     local a, b, c, d = ...
@@ -56,7 +56,7 @@ local function run(...)
     if reply ~= nil then
         return reply
     elseif err == false then
-        error('the script has to stop', 0)
+        error('the script was aborted', 0)
     elseif status then
         return {ok = status}
     end
@@ -85,7 +85,7 @@ end
 
 -- --- replies --------------------------------------------------------------------------------------------------------
 
--- Return an error. Its text begins with a code, by default `ERR`.
+-- Return an error reply. Its message starts with a code, which defaults to `ERR`.
 function redis.error_reply(...)
     local text = ...
     if select('#', ...) ~= 1 or type(text) ~= 'string' then
@@ -105,7 +105,7 @@ function redis.status_reply(...)
     return {ok = text}
 end
 
--- --- tools ----------------------------------------------------------------------------------------------------------
+-- --- utilities ------------------------------------------------------------------------------------------------------
 
 function redis.sha1hex(...)
     local text = ...
@@ -142,7 +142,7 @@ function redis.acl_check_cmd(...)
     elseif not is_command(args[1]) then
         raise('ERR Invalid command passed to redis.acl_check_cmd()')
     end
-    return true -- the store checks what a client may do
+    return true -- permissions are enforced by the store
 end
 
 function redis.setresp(...)
@@ -159,7 +159,7 @@ function redis.setresp(...)
     end
 end
 
--- --- functions without effect ---------------------------------------------------------------------------------------
+-- --- no-ops for compatibility ---------------------------------------------------------------------------------------
 
 function redis.replicate_commands()
     return true

@@ -1,22 +1,22 @@
--- Replies on their way to Python.
+-- Flattening of replies for transfer to Python.
 --
--- A reply leaves as a row of values. A string, a number or nil stands for itself. Before anything else stands `true`,
--- and then its kind:
+-- A reply is passed as a flat sequence of values. Strings, numbers and nil represent themselves. Anything else starts
+-- with `true`, followed by a tag:
 --
--- | after `true` | a reply |
+-- | tag and payload | reply |
 -- |---|---|
--- | `*` and a count | an array. Its elements follow |
--- | `%` and a count, `~` and a count | a map or a set. Its names and values, or its members, follow |
--- | `+` or `-` and a text | a status or an error |
--- | `,` `(` `#` and a value | a double, a big number, a boolean |
--- | `=`, a format and a text | a verbatim string |
--- | `!`, a text, a source and a line | the error that has ended the script. The source is false if Lua itself failed |
+-- | `*`, count | an array, followed by its elements |
+-- | `%` or `~`, count | a map or a set, followed by its keys and values, or its members |
+-- | `+` or `-`, message | a status or an error |
+-- | `,`, `(` or `#`, value | a double, a big number or a boolean |
+-- | `=`, format, string | a verbatim string |
+-- | `!`, message, source, line | an uncaught script error. The source is false if Lua itself failed |
 
 local state = ...
 local getmetatable, next, type, unpack = getmetatable, next, type, unpack
 
 local DEPTH_MAX = 100
--- How many values leave at once. No function can return many more.
+-- Values returned per call. A function cannot return many more.
 local CHUNK_SIZE = 4000
 
 local values, length, sent
@@ -27,7 +27,7 @@ local function add_tagged(kind, value)
     length = length + 3
 end
 
--- Return the content of a table without what its metatable adds.
+-- Return a shallow copy of a table, without its metatable.
 local function raw_copy(tbl)
     local copy = {}
     for key, value in next, tbl do
@@ -36,10 +36,10 @@ local function raw_copy(tbl)
     return copy
 end
 
--- Add the reply that one of the fields of a table stands for. Returns false if there is no such field.
+-- Append a double, big number or verbatim string. Return false if the table represents none of these.
 local function add_resp3_scalar(tbl)
     local double, big_number, verbatim = tbl.double, tbl.big_number, tbl.verbatim_string
-    if not double and not big_number and not verbatim then -- nearly always
+    if not double and not big_number and not verbatim then -- the common case
         return false
     elseif type(double) == 'number' then
         add_tagged(',', double)
@@ -112,21 +112,21 @@ end
 
 local replies = {}
 
--- Return whether more values follow, and the next values of the row.
+-- Return whether more chunks follow, and the values of the next chunk.
 function replies.more()
     local from = sent + 1
     sent = length < sent + CHUNK_SIZE and length or sent + CHUNK_SIZE
     return sent < length, unpack(values, from, sent)
 end
 
--- Return the same for a new reply.
+-- Flatten a reply and return its first chunk, like `more`.
 function replies.send(value)
     values, length, sent = {}, 0, 0
     add(value, 0)
     return replies.more()
 end
 
--- Return the same for the error that has ended a script.
+-- Flatten an uncaught script error and return it, like `more`.
 function replies.send_error(text, source, line)
     values, length, sent = {true, '!', text, source, line}, 5, 0
     return replies.more()

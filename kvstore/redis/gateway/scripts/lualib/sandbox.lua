@@ -1,6 +1,6 @@
--- The global variables that scripts see, and how a script runs.
+-- The script environment, and the entry point that runs a script.
 --
--- `state` has what a script has set for itself: `protocol`, and a list of functions that undo it.
+-- `state` holds per-script settings: `protocol`, and a list of functions that restore the defaults.
 
 local errors, state, read_only, safe, libraries, replies = ...
 local describe, to_string = errors.describe, errors.to_string
@@ -10,13 +10,13 @@ local error, getmetatable, loadstring, next, pcall, select, setfenv, setmetatabl
 
 local globals
 
--- --- code that scripts load ------------------------------------------------------------------------------------------
+-- --- dynamically loaded code ----------------------------------------------------------------------------------------
 
--- Return the code as a function, or nil and an error. Lua 5.1 may free the name of the code while it still needs it. So
--- the name is held here, up to its first byte 0, where it ends for Lua.
+-- Compile code and return the function, or nil and an error. Lua 5.1 may free the chunk name while still using it, so a
+-- reference is held here, truncated at the first NUL byte as Lua does.
 local function compile(text, name)
     name = match(name, '^%Z*')
-    if byte(text) == 27 then -- code that was compiled before could do anything. With a space, it is an error
+    if byte(text) == 27 then -- bytecode could escape the sandbox; a space makes it a syntax error
         text = ' ' .. text
     end
     local loaded, err = loadstring(text, name)
@@ -49,9 +49,9 @@ function safe.load(read, name)
     return compile(concat(parts), name == nil and '=(load)' or to_string(name, 2, 'load'))
 end
 
--- --- the global variables --------------------------------------------------------------------------------------------
+-- --- globals --------------------------------------------------------------------------------------------------------
 
--- Return a library of Lua with some functions replaced.
+-- Return a copy of a standard library with some functions overridden.
 local function with_overrides(library, overrides)
     local copy = {}
     for name, value in next, library do
@@ -105,14 +105,14 @@ setmetatable(environment, {
     end,
 })
 
--- The methods of strings, as in `text:upper()`.
+-- Method calls on strings, such as `text:upper()`, must use the safe library too.
 local string_metatable = getmetatable('')
 string_metatable.__index = strings
 string_metatable.__metatable = read_only({__index = environment.string})
 
--- --- running ---------------------------------------------------------------------------------------------------------
+-- --- execution ------------------------------------------------------------------------------------------------------
 
--- Return KEYS and ARGV.
+-- Split the arguments into KEYS and ARGV.
 local function split_arguments(key_count, first, ...)
     if key_count == 1 then
         return {first}, {...}
@@ -126,10 +126,10 @@ local function split_arguments(key_count, first, ...)
     return keys, {select(key_count, ...)}
 end
 
--- Run a script. Returns a string, a number or nil as it is, and any other reply as a row (`replies.lua`). If
--- `key_count` is negative, the arguments are the tables KEYS and ARGV.
+-- Run a script. A string, number or nil is returned directly, and any other reply is flattened (`replies.lua`). If
+-- `key_count` is negative, the remaining arguments are the KEYS and ARGV tables.
 local function run(script, key_count, ...)
-    for i = #state, 1, -1 do -- undo what the last script has set
+    for i = #state, 1, -1 do -- undo the previous script's settings
         state[i]()
         state[i] = nil
     end
@@ -144,14 +144,14 @@ local function run(script, key_count, ...)
         if kind == 'table' then
             return replies.send_error(result.text, result.source, result.line)
         end
-        return replies.send_error(tostring(result), false) -- there was not enough memory
+        return replies.send_error(tostring(result), false) -- out of memory
     elseif kind == 'string' or kind == 'number' or kind == 'nil' then
         return result
     end
     return replies.send(result)
 end
 
--- Return a function that is a compiled script, with the global variables that it may see.
+-- Bind a compiled script to the sandboxed globals.
 local function prepare(script)
     return setfenv(script, globals)
 end

@@ -1,14 +1,14 @@
--- The library `struct`: values as the bytes of a C structure.
+-- The `struct` library: packing and unpacking of C structures.
 --
--- | option | a value |
+-- | option | meaning |
 -- |---|---|
--- | `b` `h` `i` `l` | a signed whole number of 1, 2, 4 or 8 bytes. `i3` sets the size |
--- | `B` `H` `I` `L`, `T` | an unsigned one. `T` has 8 bytes |
+-- | `b` `h` `i` `l` | a signed integer of 1, 2, 4 or 8 bytes. `i3` specifies the size |
+-- | `B` `H` `I` `L`, `T` | an unsigned integer. `T` is 8 bytes |
 -- | `f` `d` | a float or a double |
--- | `s` | a string, and a byte 0 |
--- | `c5` | five bytes of a string. `c0`: the whole string, or as many bytes as the number before it says |
--- | `x` | a byte 0, for no value |
--- | `<` `>` `!8` | from here on: little or big endian, and the largest alignment |
+-- | `s` | a NUL-terminated string |
+-- | `c5` | a five-byte string. `c0` packs the whole string, and unpacks as many bytes as the previous value says |
+-- | `x` | a zero padding byte |
+-- | `<` `>` `!8` | switch to little-endian or big-endian, or set the maximum alignment |
 
 local errors, bit, floats, unpack = ...
 local concat, find, floor, rep, reverse, sub =
@@ -21,9 +21,9 @@ local INTEGERS = {b = 1, h = 2, i = 4, l = 8, B = 1, H = 2, I = 4, L = 8, T = 8}
 local FLOATS = {f = 4, d = 8}
 local SIGNED = {b = true, h = true, i = true, l = true}
 local INTEGER_BYTES_MAX = 32
-local RESULTS_MAX = 7990 -- as many as a function in C can return
+local RESULTS_MAX = 7990 -- the most that a C function can return
 
--- Return the number at a place of the format, or `default` if there is none, and the place after it.
+-- Return the number at `pos` in the format, or `default` if there is none, and the next position.
 local function read_count(format, pos, default)
     local _, last = find(format, '^%d+', pos)
     if not last then
@@ -36,8 +36,8 @@ local function read_count(format, pos, default)
     return count, last + 1
 end
 
--- Return a function that returns the options of a format one after the other: the option, the size of its value, how
--- many bytes stand before the value, and whether its order is big endian. It gets the number of bytes so far.
+-- Return an iterator over a format. Given the current byte offset, it returns the next option, its size, the padding
+-- before it, and whether it is big-endian.
 local function iterate_options(format, name)
     local pos, alignment, big_endian = 1, 1, false
     local stop = find(format, '%z') or #format + 1
@@ -78,10 +78,10 @@ local function iterate_options(format, name)
     return next_option
 end
 
--- Return the lowest bytes of a number.
+-- Encode the low `size` bytes of a number.
 local function encode_integer(value, size, big_endian)
     if value ~= value or value < -2 ^ 63 then
-        value = 2 ^ 63 -- what a processor makes of it
+        value = 2 ^ 63 -- matches the CPU's out-of-range conversion
     elseif value >= 2 ^ 64 then
         value = 0
     end
@@ -96,7 +96,7 @@ local function encode_integer(value, size, big_endian)
     return big_endian and bytes or reverse(bytes)
 end
 
--- Return the number that some bytes hold, of which the most significant one comes first.
+-- Decode a big-endian integer.
 local function decode_integer(bytes, is_signed)
     local size = #bytes
     local high, low
