@@ -121,7 +121,7 @@ class BackupWriter:
         self._record_count = 0
         self.size_bytes = 0
 
-    def header(
+    def write_header(
         self, header: Header, access_keys: tuple[AccessKey, ...] = (), revoked: dict[str, int] | None = None
     ) -> None:
         self._write(_MAGIC_PREFIX + b"%d\n" % header.format)
@@ -131,7 +131,7 @@ class BackupWriter:
         if revoked:
             self._write_chunk(Revoked(revoked))
 
-    def leases(self, leases: tuple[SavedLease, ...]) -> None:
+    def write_leases(self, leases: tuple[SavedLease, ...]) -> None:
         """Write all leases. Call exactly once, after the last record."""
         if self._records:
             self._flush_records()
@@ -139,7 +139,7 @@ class BackupWriter:
         for start in range(0, len(leases), _LEASES_PER_CHUNK):
             self._write_chunk(Leases(leases[start : start + _LEASES_PER_CHUNK]))
 
-    def record(self, record: Record) -> None:
+    def write_record(self, record: Record) -> None:
         self._hash.add(record)
         self._record_count += 1
         self._records.append(record)
@@ -147,7 +147,7 @@ class BackupWriter:
         if self._records_bytes >= CHUNK_BYTES:
             self._flush_records()
 
-    def end(self, keys: Sequence[WriteKey] = ()) -> End:
+    def finish(self, keys: Sequence[WriteKey] = ()) -> End:
         """Write and return the `End` chunk. The caller must sync the file."""
         sha256 = self._sha.digest()
         end = End(self._lease_count, self._record_count, self._hash.digest(), sha256, sign(keys, "file", sha256))

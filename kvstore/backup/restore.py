@@ -65,24 +65,24 @@ class StateBuilder:
         self._batch_count = self._batch_bytes = 0
         self._max_owner = NODE
 
-    def records(self, records: tuple[Record, ...]) -> None:
+    def add_records(self, records: tuple[Record, ...]) -> None:
         for record in records:
             if record.lease:
                 self._batch.put(ATTACHED + pack_u64(record.lease) + record.key, b"")
             self._put(CURRENT + record.key, pack(record))
 
-    def change(self, records: tuple[Record, ...], deleted: tuple[bytes, ...] = ()) -> None:
+    def apply_changes(self, records: tuple[Record, ...], deleted: tuple[bytes, ...] = ()) -> None:
         """Write and delete records without attaching them to their leases."""
         for record in records:
             self._put(CURRENT + record.key, pack(record))
         for key in deleted:
             self._put(CURRENT + key, None)
 
-    def renew(self, renewals: tuple[Renewal, ...]) -> None:
+    def add_renewals(self, renewals: tuple[Renewal, ...]) -> None:
         for renewal in renewals:
             self._put(_RENEWAL_PREFIX + pack_u64(renewal.lease), layout.encode(renewal))
 
-    def attach(self) -> tuple[PagedHash, dict[int, Renewal | None]]:
+    def attach_leases(self) -> tuple[PagedHash, dict[int, Renewal | None]]:
         """Attach records to their leases. Returns the records' hash and each such lease's last renewal, if known."""
         self._write_batch()
         hasher = PagedHash()
@@ -98,22 +98,22 @@ class StateBuilder:
         self._batch.delete_range(_RENEWAL_PREFIX, layout.family_end(_RENEWAL_PREFIX))
         return hasher, leases
 
-    def access(self, keys: tuple[AccessKey, ...]) -> None:
+    def add_access_keys(self, keys: tuple[AccessKey, ...]) -> None:
         """Add the access keys. Call after `add_leases`, so that the numbers of removed lease owners are not reused."""
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._max_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
-    def revoked(self, before_s: dict[str, int]) -> None:
+    def add_revocations(self, before_s: dict[str, int]) -> None:
         for name, time_s in before_s.items():
             self._batch.put(layout.REVOKED + name.encode(), b"%d" % time_s)
 
-    def leases(self, leases: tuple[SavedLease, ...], log_time_ms: int) -> None:
+    def add_leases(self, leases: tuple[SavedLease, ...], log_time_ms: int) -> None:
         for lease in leases:
             record = LeaseRecord(FORMAT, lease.ttl_ms, log_time_ms + lease.remaining_ms, lease.owner)
             self._batch.put(LEASE + pack_u64(lease.id), layout.encode(record))
             self._max_owner = max(self._max_owner, lease.owner)
 
-    def end(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
+    def finish(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
 
         Leases resume from that time. `members` is the encoded Raft configuration, and `command_time` comes from the

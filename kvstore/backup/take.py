@@ -292,7 +292,7 @@ async def _write_backup(
     def write(records: Sequence[Record]) -> None:
         nonlocal done_bytes
         for record in records:
-            writer.record(record)
+            writer.write_record(record)
             done_bytes += len(record.key) + HEADER_BYTES + len(record.value)
             if record.lease:
                 referenced_leases.add(record.lease)
@@ -303,7 +303,7 @@ async def _write_backup(
             async for page in pages:
                 if leases_task is None:
                     revision, checksum = page.revision, page.checksum
-                    writer.header(replace(header, revision=revision), access_keys, revoked)
+                    writer.write_header(replace(header, revision=revision), access_keys, revoked)
                     # Leases are not versioned. One granted after this revision simply has no records in the backup.
                     leases_task = asyncio.ensure_future(_fetch_leases(client))
                 await in_thread(write, page.records)
@@ -316,8 +316,8 @@ async def _write_backup(
     for lease in referenced_leases - leases.keys():
         # The lease ended after the backup's revision, so its records should expire soon after a restore.
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
-    writer.leases(tuple(leases[lease] for lease in sorted(leases)))
-    end = writer.end(keys)
+    writer.write_leases(tuple(leases[lease] for lease in sorted(leases)))
+    end = writer.finish(keys)
     return BackupResult(revision, end.records, end.leases, writer.size_bytes, end.digest, checksum)
 
 

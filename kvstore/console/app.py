@@ -82,7 +82,7 @@ class _Console:
             auto_reload=False,
         )
         self._templates.filters.update(display.FILTERS)
-        self._templates.globals.update(link=display.link, build_plot=display.build_plot, replica_advice=ADVICE)
+        self._templates.globals.update(link=display.link, plot_of=display.build_plot, replica_advice=ADVICE)
 
     def application(self) -> web.Application:
         app = web.Application(middlewares=[self._validate_request], client_max_size=_FORM_BYTES_MAX)
@@ -152,7 +152,7 @@ class _Console:
 
     async def _show_sign_in(self, request: web.Request, error: KvError | None = None) -> web.Response:
         has_ended = "ended" in request.query
-        return self._render("sign_in.html", error, session=None, allow_guests=self._allow_guests, has_ended=has_ended)
+        return self._render("sign_in.html", error, session=None, has_guests=self._allow_guests, has_ended=has_ended)
 
     async def _sign_in(self, request: web.Request) -> web.Response:
         form = parse_qs((await request.read()).decode(errors="replace"))
@@ -170,7 +170,7 @@ class _Console:
     async def _sign_out(self, request: web.Request) -> web.Response:
         self._sessions.end(self._sessions.use(_session_token(request)))
         response = _redirect("/sign-in")
-        response.del_cookie(_COOKIE, path=f"/{request.match_info['folder']}/")
+        response.del_cookie(_COOKIE, path=f"/{request.match_info['token']}/")
         return response
 
     def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:

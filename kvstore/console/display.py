@@ -139,5 +139,7 @@ def _round_up(values: Sequence[float]) -> float:
 
 
 FILTERS: Final[dict[str, Callable[..., Any]]] = {
-    func.__name__: func for func in (format_value, preview, printable, number, size, duration, timestamp, show_key)
+    "shown": format_value,
+    "moment": timestamp,
+    **{func.__name__: func for func in (preview, printable, number, size, duration, show_key)},
 }

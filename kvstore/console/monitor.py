@@ -47,11 +47,11 @@ _ACTIVE_ROLES: Final[dict[str, Role]] = {role: role for role in ("leader", "foll
 class NodeView(Struct, frozen=True):
     """The monitor's view of one member.
 
-    - `last_status`: the most recent status that it reported, if any.
+    - `told`: the most recent status that it reported, if any.
     - `lag`: the number of committed entries that it is not known to have, or 0 if there is no leader.
     - `down_for_s`: the time since it was last seen working, or since monitoring started.
     - `problem`: why it is down or behind. May be empty.
-    - `is_reachable`: whether it responded to the last request. A node with a failed disk is reachable but down.
+    - `responds`: whether it responded to the last request. A node with a failed disk responds, but counts as down.
     """
 
     member: Member

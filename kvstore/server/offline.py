@@ -166,21 +166,21 @@ def _fill_by_replay(
     with closing(replay.read()) as parts:
         for part in parts:
             if isinstance(part, tuple):
-                filling.renew(part)
+                filling.add_renewals(part)
                 continue
-            filling.change(part.records, part.deleted)
+            filling.apply_changes(part.records, part.deleted)
             done += len(part.records) + len(part.deleted)
             if done % 1000 < len(part.records) + len(part.deleted):
                 progress(done)
-    hashed, renewals = filling.attach()
+    hashed, renewals = filling.attach_leases()
     leases, access = replay.leases(renewals), replay.access(lambda steps: progress(done + steps))
     keys = access.keys(replay.log_time_ms)
-    filling.leases(leases, replay.log_time_ms)
+    filling.add_leases(leases, replay.log_time_ms)
     if keys:
-        filling.access(keys)
+        filling.add_access_keys(keys)
     if access.revoked:
-        filling.revoked(access.revoked)
-    filling.end(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
+        filling.add_revocations(access.revoked)
+    filling.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
     # Members may only meet if they have the same state.
     digest = hashed.digest()
     revoked = sorted(access.revoked.items())
@@ -218,17 +218,17 @@ def _fill(
         if isinstance(chunk, backup.Access):
             access_keys += chunk.keys
         elif isinstance(chunk, backup.Revoked):
-            filling.revoked(chunk.before_s)
+            filling.add_revocations(chunk.before_s)
         elif isinstance(chunk, backup.Records):
-            filling.records(chunk.records)
+            filling.add_records(chunk.records)
             records += len(chunk.records)
             progress(records)
         elif isinstance(chunk, backup.Leases):
-            filling.leases(chunk.leases, header.made_ms)
+            filling.add_leases(chunk.leases, header.made_ms)
         else:
             if access_keys:
-                filling.access(access_keys)
-            filling.end(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
+                filling.add_access_keys(access_keys)
+            filling.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
             return Restored(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,

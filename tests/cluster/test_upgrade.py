@@ -274,10 +274,10 @@ async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: 
 async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path) -> None:
     with (tmp_path / "backup").open("wb") as file:
         writer = BackupWriter(file)
-        writer.header(Header(FORMAT, "cluster", 7, 1_700_000_000_000, "1.0"))
-        writer.record(Record(b"k", b"v", 7, 7, 1))
-        writer.leases(())
-        writer.end()
+        writer.write_header(Header(FORMAT, "cluster", 7, 1_700_000_000_000, "1.0"))
+        writer.write_record(Record(b"k", b"v", 7, 7, 1))
+        writer.write_leases(())
+        writer.finish()
     cluster = MixedCluster(tmp_path)  # each node runs the program that has restored its directory
     cluster.new.add("n1")
     for name, node in cluster.nodes.items():

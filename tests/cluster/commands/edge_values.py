@@ -124,7 +124,7 @@ def commands(command: click.Command, *path: str) -> Iterator[tuple[tuple[str, ..
 
 def values_for(param: click.Parameter) -> tuple[str, ...]:
     if param.type.name.split()[0] in ("integer", "float", "number", "size"):
-        bounds = (getattr(param.type, name, None) for name in ("min", "max", "_least", "_most"))
+        bounds = (getattr(param.type, name, None) for name in ("min", "max", "_minimum", "_maximum"))
         return tuple(dict.fromkeys((*TEXTS, *NUMBERS, *(str(bound) for bound in bounds if bound is not None))))
     if isinstance(param.type, (click.Path, click.File)):
         return (*TEXTS, *PLACES)

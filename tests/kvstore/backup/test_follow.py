@@ -323,7 +323,7 @@ async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monk
     for _ in range(2):
         revision = (await site.kv.add(b"count", 1)).revision
     await site.kv.compact(revision)
-    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    monkeypatch.setattr(backup_follower, "back_up_to_file", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
     for keep_s in (3600, -3600):
         with pytest.raises(OSError, match="No space"):
             await site.catch_up(keep_s=keep_s)
@@ -332,7 +332,7 @@ async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monk
 
 async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.catch_up()
-    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=kvstore.Unavailable("too slow")))
+    monkeypatch.setattr(backup_follower, "back_up_to_file", Mock(side_effect=kvstore.Unavailable("too slow")))
     monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
     monkeypatch.setattr(backup_follower, "_REPORT_INTERVAL_S", 0)
     with site.following(base_every_s=0) as follower:
@@ -349,11 +349,11 @@ async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_re
     log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # of a store of version 9 after long outages
     with (tmp_path / "old").open("wb") as file:
         writer = BackupWriter(file)
-        writer.header(Header(5, "cluster", 7, log_time_ms, "1.0"))
+        writer.write_header(Header(5, "cluster", 7, log_time_ms, "1.0"))
         value = msgpack.encode((Kind.STRING, b"value", log_time_ms + HOUR_MS))
-        writer.record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
-        writer.leases(())
-        writer.end()
+        writer.write_record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
+        writer.write_leases(())
+        writer.finish()
     async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
         await kv.backup(tmp_path / "idle")  # Redis time has not begun yet
         assert 3000 < await ttl_s(kv) <= 3600

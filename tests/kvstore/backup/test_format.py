@@ -41,11 +41,11 @@ ALONE = (Member(EMBEDDED_NODE, "", "", "", True),)
 def written(records: int = 50, leases: int = 3) -> bytes:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0"))
+    writer.write_header(Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0"))
     for number in range(records):
-        writer.record(Record(b"k%04d" % number, b"value %d" % number * 3, number + 1, number + 2, 2, number % 2))
-    writer.leases(tuple(SavedLease(number + 1, 60_000, 1_000 * number) for number in range(leases)))
-    end = writer.end()
+        writer.write_record(Record(b"k%04d" % number, b"value %d" % number * 3, number + 1, number + 2, 2, number % 2))
+    writer.write_leases(tuple(SavedLease(number + 1, 60_000, 1_000 * number) for number in range(leases)))
+    end = writer.finish()
     assert (end.records, end.leases, writer.size_bytes) == (records, leases, len(file.getvalue()))
     return file.getvalue()
 
@@ -76,11 +76,11 @@ def test_a_backup_reads_back_as_it_was_written() -> None:
 def test_many_tiny_records_make_chunks_that_can_be_read() -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "c", 1, 1, ""))
+    writer.write_header(Header(FORMAT, "c", 1, 1, ""))
     for number in range(150_000):
-        writer.record(Record(b"%08d" % number, b"", 2**40, 2**40, 2**40, 2**40))
-    writer.leases(())
-    assert writer.end().records == 150_000
+        writer.write_record(Record(b"%08d" % number, b"", 2**40, 2**40, 2**40, 2**40))
+    writer.write_leases(())
+    assert writer.finish().records == 150_000
     assert code_of(file.getvalue()) == ""
 
 
@@ -104,12 +104,12 @@ def test_chunks_that_are_whole_but_out_of_place_are_refused() -> None:
     assert code_of(whole[: len(whole) // 2] + other[len(whole) // 2 :]) == "backup_damaged"
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "c", 1, 1, ""))
-    writer.record(Record(b"b", b"", 1, 1, 1))
-    writer.record(Record(b"a", b"", 1, 1, 1))
-    writer.leases(())
-    writer.leases((SavedLease(1, 1, 1),))
-    writer.end()
+    writer.write_header(Header(FORMAT, "c", 1, 1, ""))
+    writer.write_record(Record(b"b", b"", 1, 1, 1))
+    writer.write_record(Record(b"a", b"", 1, 1, 1))
+    writer.write_leases(())
+    writer.write_leases((SavedLease(1, 1, 1),))
+    writer.finish()
     assert code_of(file.getvalue()) == "backup_damaged"
 
 
@@ -142,8 +142,8 @@ def test_any_changed_byte_of_the_first_line_is_refused() -> None:
 def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(format, "c", 1, 1, ""))
-    writer.end()
+    writer.write_header(Header(format, "c", 1, 1, ""))
+    writer.finish()
     assert code_of(file.getvalue()) == code
 
 

@@ -95,7 +95,10 @@ async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Si
     await site.catch_up()
     await site.kv.compact((await site.kv.put(b"a", b"damaged")).revision)
     await site.kv.access_remove("stolen")
-    with site.following() as follower, patch.object(backup_follower, "back_up_to", lambda *_, **__: asyncio.Future()):
+    with (
+        site.following() as follower,
+        patch.object(backup_follower, "back_up_to_file", lambda *_, **__: asyncio.Future()),
+    ):
         assert [await follower.poll() for _ in range(2)] == [False, True]
         await follower.cancel_base()
     assert site.restore(revision=revision)[0].access_keys == ("ops",)

@@ -99,7 +99,7 @@ async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypa
         await may_begin.wait()
         return await back_up_to(*arguments, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(backup_follower, "back_up_to", late)
+    monkeypatch.setattr(backup_follower, "back_up_to_file", late)
     async with machine.running():
         following = machine.following()
         follower = following.__enter__()

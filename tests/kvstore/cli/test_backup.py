@@ -34,9 +34,9 @@ async def one_made(
     _client: object, file: BinaryIO, *_: object, keys: Sequence[WriteKey] = (), **__: object
 ) -> BackupResult:
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "c", 1, 1, ""))
-    writer.leases(())
-    end = writer.end(keys)
+    writer.write_header(Header(FORMAT, "c", 1, 1, ""))
+    writer.write_leases(())
+    end = writer.finish(keys)
     return BackupResult(1, end.records, end.leases, writer.size_bytes, end.digest)
 
 
@@ -176,9 +176,9 @@ def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, caps
     for number, ahead_ms in enumerate((-3600_000, 3600_000)):
         with open(tmp_path / "file", "wb") as file:
             writer = BackupWriter(file)
-            writer.header(Header(FORMAT, "c", 1, time.time_ns() // 1_000_000 + ahead_ms, ""))
-            writer.leases(())
-            writer.end()
+            writer.write_header(Header(FORMAT, "c", 1, time.time_ns() // 1_000_000 + ahead_ms, ""))
+            writer.write_leases(())
+            writer.finish()
         assert run(["restore", str(tmp_path / "file"), "--name", "n1", "--data-dir", str(tmp_path / f"{number}")]) == 0
         assert ("until then no lease expires" in capsys.readouterr().err) is (ahead_ms > 0)
 

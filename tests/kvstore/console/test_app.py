@@ -145,5 +145,5 @@ async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, mon
         for _, writer in silent:
             writer.close()
         assert (await admin.open("/")).is_signed_in
-        monkeypatch.setattr(sessions, "LIFE_S", 0.0)
+        monkeypatch.setattr(sessions, "LIFETIME_S", 0.0)
         assert not (await admin.open("/")).is_signed_in

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(chromium() is None, reason=NO
 
 
 async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "SAMPLE_EVERY_S", 0.2)  # leaves the CPU to the browser
+    monkeypatch.setattr(monitor, "SAMPLE_INTERVAL_S", 0.2)  # leaves the CPU to the browser
     expect.set_options(timeout=PATIENCE_S * 1000)
     async with (
         one_node(tmp_path, admin_key=ALL) as cluster,

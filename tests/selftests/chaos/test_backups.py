@@ -19,9 +19,9 @@ pytestmark = pytest.mark.slow
 def whole() -> bytes:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "cluster", 6, 1, "1.0"))
-    writer.leases(())
-    writer.end()
+    writer.write_header(Header(FORMAT, "cluster", 6, 1, "1.0"))
+    writer.write_leases(())
+    writer.finish()
     return file.getvalue()
 
 

@@ -29,11 +29,11 @@ A, B = Record(b"a", b"1", 3, 3, 1), Record(b"b", b"2", 4, 6, 2, 7)
 def whole(*records: Record) -> tuple[bytes, bytes]:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(FORMAT, "cluster", 6, 1, "1.0"))
+    writer.write_header(Header(FORMAT, "cluster", 6, 1, "1.0"))
     for record in records:
-        writer.record(record)
-    writer.leases((SavedLease(7, 1000, 1000),))
-    end = writer.end()
+        writer.write_record(record)
+    writer.write_leases((SavedLease(7, 1000, 1000),))
+    end = writer.finish()
     return file.getvalue(), end.digest
 
 

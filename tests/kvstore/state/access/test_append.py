@@ -127,8 +127,8 @@ def test_a_limit_that_could_not_be_kept_is_refused(node: Setup) -> None:
 def test_a_restored_store_keeps_the_limit() -> None:
     key, disk = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS), MemoryDisk()
     restoring = StateBuilder(storage := disk.open("state"))
-    restoring.access((key,))
-    restoring.end(1, 1, b"")
+    restoring.add_access_keys((key,))
+    restoring.finish(1, 1, b"")
     assert Access.load(storage).by_name == {"shop": key}
     storage.close()
 
