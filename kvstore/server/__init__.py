@@ -1,5 +1,5 @@
-"""A node: accepts client requests and passes them to consensus and the state machine.
+"""The server, which accepts client requests and passes them to Raft and the state machine.
 
-Begin with `node.py`. A put goes from `listeners/native.py` to `ServerNode.handle`, and on to `writes/batcher.py`.
-`assembly.py` builds a node. `identity.py`, `upgrade.py` and `offline.py` work on its data directory.
+Start reading at `node.py`. A put travels from `listeners/native.py` through `ServerNode.handle` to `writes/batcher.py`.
+`assembly.py` builds a node, and `identity.py`, `upgrade.py` and `offline.py` manage its data directory.
 """

@@ -25,19 +25,19 @@ EXTENSION: Extension = RedisExtension()
 def open_machine(
     open_storage: OpenStorage, path: str, retention: Retention | None = None, scrub_ms: int = 0
 ) -> Machine:
-    """Open the state in a directory. Raises what `Machine` raises."""
+    """Open the state machine stored at `path`."""
     return Machine(open_storage, path, EXTENSION, retention or Retention(), scrub_ms)
 
 
 def open_read_only(open_storage: OpenStorage, path: str) -> Machine:
-    """Open the state in a directory without changing it. Raises what `Machine` raises."""
+    """Open the state machine stored at `path` in read-only mode."""
     return open_machine(lambda directory, _read_only=False: open_storage(directory, True), path)
 
 
 def build_node(
     options: ServerOptions, env: Environment, log: Log, open_storage: OpenStorage | None = None
 ) -> ServerNode:
-    """Return a node that is not started yet. `open_storage` opens RocksDB, unless a test passes another function."""
+    """Build a node without starting it. `open_storage` defaults to RocksDB."""
     opening = open_storage or partial(RocksStorage, open_files_max=env.shares.state_files)
 
     def open_raft(options: ServerOptions, env: Environment, data_dir: str, log: Log) -> RaftNode:

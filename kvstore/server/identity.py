@@ -1,12 +1,14 @@
-"""The identity of a node: its name and its cluster, as the data directory records them.
+"""A node's identity: its name and cluster, as recorded in the data directory.
 
-The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
-the node and its cluster. It is written when the cluster is bootstrapped (`raft/membership/bootstrap.py`), or at the end
-of the first start of a node that joins. `KEY`, `MEMBERS`, `wal/` and `state/` belong to consensus. If there is a
-`META`, there must also be a log: this node may have acknowledged what was in it. If there is no `META`, there must be
-no data: nobody knows whose it is.
+The server owns these files (`KEY`, `MEMBERS`, `wal/` and `state/` belong to Raft):
 
-A node with TLS also keeps a copy of the revoked certificates in `REVOKED`, for the time in which its state is damaged.
+- `LOCK` is held by the process that uses the directory.
+- `META` records the data format, node name and cluster. It is written when the cluster is bootstrapped
+  (`raft/membership/bootstrap.py`), or at the end of a joining node's first start.
+- `REVOKED` is a copy of the certificate revocations, which a node with TLS uses while its state is damaged.
+
+A directory with `META` must also contain a log, because the node may have acknowledged entries in it. A directory
+without `META` must not contain data, because its origin would be unknown.
 """
 
 from __future__ import annotations
@@ -29,16 +31,16 @@ from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Files, RandomSource
 from kvstore.system.shortage import is_io_error, lacked_by
 
-# `upgrade.py` converts directories of the formats 2 and 3.
+# `upgrade.py` converts formats 2 and 3.
 DATA_FORMAT = 4
-# A program that was stopped for more restores than this must be told its cluster by a person.
+# A client that stays offline for more restores than this must be pointed at the new cluster manually.
 ANCESTORS_MAX = 64
-# The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
+# Placeholder cluster id that prevents a node from starting in a partly restored directory.
 UNFINISHED = "unfinished-restore"
-# A first start may have left these before it wrote `META`. File systems make `lost+found`.
+# Entries that may exist before the first start writes `META`. `lost+found` is created by the file system.
 _BEFORE_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
 _BEFORE_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
-# Consensus reads the new log once more, and then gives it its full size. To read a full segment would take 100 ms.
+# The first segment starts small because Raft reads it before extending it, and reading a full segment takes 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _OF_CONSENSUS = {
@@ -48,9 +50,9 @@ _OF_CONSENSUS = {
 
 
 def check_name(name: str) -> str:
-    """Return the name of a node if it is valid, otherwise raise `StartupError`."""
+    """Return `name` if it is a valid node name, otherwise raise `StartupError`."""
     if not is_node_name(name):
-        raise StartupError(f"{name!r} is not a node name: use 1 to 64 letters, digits, '.', '_', '-'")
+        raise StartupError(f"{name!r} is not a valid node name: use 1 to 64 letters, digits, '.', '_' or '-'")
     return name
 
 
@@ -60,12 +62,12 @@ def _parent(path: str) -> str:
 
 
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of `META`.
+    """The contents of `META`.
 
-    - `cluster_id`: in a restored directory it is `NOT_BOOTSTRAPPED` and the founding id, until the bootstrap.
-    - `ancestors`: the clusters from which this one was restored or recovered, the nearest first.
+    - `cluster_id`: in a restored directory, `NOT_BOOTSTRAPPED` followed by the founding id until the bootstrap.
+    - `ancestors`: the clusters from which this one was restored or recovered, most recent first.
     - `founders`: the node ids of the initial members, if this node was one of them.
-    - `first_members`: only in a restored directory, until the bootstrap.
+    - `first_members`: set only in a restored directory that is not yet bootstrapped.
     """
 
     format: int
@@ -99,46 +101,50 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def lineage(self) -> tuple[str, ...]:
-        """The ancestors of a cluster that is made from this directory."""
+        """The ancestors of any new cluster created from this directory."""
         return (self.cluster_id, *self.ancestors) if self.is_bootstrapped else self.ancestors
 
 
 def read_meta(files: Files, path: str) -> Meta:
-    """Return whose directory this is. Raises `StartupError`: `data_format_newer`, `state_damaged`, or
-    `startup_failed` if the system has too little memory or too few descriptors."""
+    """Read and verify the `META` file in the directory `path`.
+
+    Raises `StartupError` with `data_format_newer`, `state_damaged`, or `startup_failed` if the system is out of memory
+    or file descriptors.
+    """
     meta_path = f"{path}/META"
     try:
         raw = files.read(meta_path)
         found = msgspec.json.decode(raw, type=dict[str, object]).get("format")
         if isinstance(found, int) and found > DATA_FORMAT:
             raise StartupError(
-                f"{path} was written by a newer version (format {found}; this one knows {DATA_FORMAT}): "
-                "start it with that version or a later one",
+                f"{path} was written by a newer version (format {found}; this version supports {DATA_FORMAT}): start "
+                "it with that version or a later one",
                 code="data_format_newer",
             )
         meta = msgspec.json.decode(raw, type=Meta)
         if meta.checksum != meta.right_checksum:
-            raise ValueError("its checksum is wrong")
+            raise ValueError("checksum mismatch")
         return meta
     except (OSError, ValueError) as error:
         if lack := lacked_by(error):
             raise StartupError(f"{meta_path} cannot be read ({error}): free some {lack}, then start again") from error
-        retry = "Start the node again, and read on only if the error persists. " * is_io_error(str(error))
+        retry = "Start the node again, and continue with the following only if the error persists. " * is_io_error(
+            str(error)
+        )
         raise StartupError(
             f"{meta_path} cannot be read ({error}). {retry}Replace this node (`kvstore leave`, then `kvstore join` "
-            "with a new directory). If no majority of the nodes is intact, move the file away and run "
-            "`kvstore recover`",
+            "with a new directory). If the intact nodes do not form a majority, move the file away and run `kvstore "
+            "recover`",
             code="state_damaged",
         ) from error
 
 
 def meta_of(files: Files, path: str) -> Meta | None:
-    """Return the same as `read_meta`, or None if there is no `META` yet."""
     return read_meta(files, path) if files.exists(f"{path}/META") else None
 
 
 def _unknown_files(files: Files, path: str) -> list[str]:
-    """Return the files in a directory without `META` that are not from a first start of a node."""
+    """Return the files that a node's first start would not have created, or an empty list if `META` exists."""
     if files.exists(f"{path}/META"):
         return []
     found = [name for name in files.list_dir(path) if name not in _BEFORE_META]
@@ -151,10 +157,10 @@ class DataDirectory:
     """A node's data directory, locked while it is open."""
 
     def __init__(self, files: Files, path: str) -> None:
-        """Make the directory if there is none, and lock it.
+        """Create the directory if necessary, and lock it.
 
-        Raises `StartupError`: `data_dir_in_use`, or `data_dir_not_empty` if it has files that are not from a node. Then
-        nothing was changed.
+        Raises `StartupError` without changing anything if the directory is locked (`data_dir_in_use`) or contains
+        unrelated files (`data_dir_not_empty`).
         """
         self._files = files
         self._meta_path = f"{path}/META"
@@ -162,13 +168,12 @@ class DataDirectory:
             unknown = _unknown_files(files, path)
             if unknown:
                 raise StartupError(
-                    f"{path} is not empty, and its files are not from a node ({', '.join(unknown[:4])}): give a "
-                    "directory that is new or empty; nothing was changed",
+                    f"{path} is not empty and contains unrelated files ({', '.join(unknown[:4])}): use a new or empty "
+                    "directory; nothing was changed",
                     code="data_dir_not_empty",
                 )
-            # Sync all new directories, so that a power loss does not take them. A process that was killed may have made
-            # this one without syncing it. The parent of an existing directory is not synced, because this process may
-            # have no right to open it.
+            # Sync new directories so that they survive a power loss. Sync `path` even if it exists, because a killed
+            # process may have left it unsynced, but skip its parent in that case: we may lack permission to open it.
             missing: list[str] = []
             above = path
             while not files.is_dir(above) and above != _parent(above):
@@ -184,22 +189,21 @@ class DataDirectory:
             raise StartupError(f"cannot use the data directory {path}: {error}") from error
         if release is None:
             raise StartupError(
-                f"another process uses the data directory {path}; stop it, or give this node one of its own",
+                f"another process is using the data directory {path}; stop it, or choose a different directory",
                 code="data_dir_in_use",
             )
         self.path = path
         self._release: Callable[[], None] | None = release
 
     def meta(self) -> Meta:
-        """Return the same as `read_meta`."""
         return read_meta(self._files, self.path)
 
     def check(self, name: str, cluster_id: str = "", founding_id: str = "") -> Meta | None:
-        """Return whose directory this is, or None if it is new. Call it before anything in the directory is opened.
+        """Check that the directory belongs to this node, and return its `META`, or None if it is new.
 
-        `cluster_id` and `founding_id` are what the settings of the node say, if they say anything. Raises
-        `StartupError`: `data_format_newer`, `state_damaged`, `data_dir_mismatch` for another node or cluster, and
-        `wal_damaged` if the log is missing.
+        Call this before opening anything in the directory. `cluster_id` and `founding_id` are checked only if given.
+        Raises `StartupError` with `data_format_newer`, `state_damaged`, `data_dir_mismatch` (a different node or
+        cluster) or `wal_damaged` (the log is missing).
         """
         meta = meta_of(self._files, self.path)
         if meta is None:
@@ -207,18 +211,18 @@ class DataDirectory:
         recorded = meta.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
         if meta.name == EMBEDDED_NODE != name:
             raise StartupError(
-                f"{self.path} holds a store for `open_embedded`. For a node, restore a backup with --name {name}",
+                f"{self.path} contains a store for `open_embedded`. To run a node, restore a backup with --name {name}",
                 code="data_dir_mismatch",
             )
         if meta.name != name:
             raise StartupError(
-                f"{self.path} belongs to node {meta.name}, not {name}: give each node a directory of its own",
+                f"{self.path} belongs to node {meta.name}, not {name}: each node needs its own directory",
                 code="data_dir_mismatch",
             )
         if recorded == UNFINISHED:
             raise StartupError(
-                f"a restore to {self.path} was interrupted, and its data is not complete: remove META and state from "
-                "there, and restore again",
+                f"a restore to {self.path} was interrupted and its data is incomplete: remove META and state from the "
+                "directory, and restore again",
                 code="state_damaged",
             )
         if cluster_id and meta.cluster_id != cluster_id:
@@ -228,15 +232,15 @@ class DataDirectory:
             )
         if founding_id and not was_bootstrapped_with(recorded, founding_id):
             raise StartupError(
-                f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster "
-                "token differ from those it was made with. If it is the right directory, leave --cluster-token "
-                "(and KVSTORE_CLUSTER_TOKEN) out: --peers then only says where the other nodes are",
+                f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster token differ "
+                "from those it was created with. If this is the right directory, omit --cluster-token (and "
+                "KVSTORE_CLUSTER_TOKEN), so that --peers only supplies the other nodes' addresses",
                 code="data_dir_mismatch",
             )
         if not self.has_log:
             raise StartupError(
-                f"the log is missing: there is no segment in {self.path}/wal, and what this node acknowledged was in "
-                f"it. Put it back if it was moved. {damage_advice(self.path)}",
+                f"the log is missing: {self.path}/wal contains no segment, so the entries that this node acknowledged "
+                f"are gone. Put the log back if it was moved. {damage_advice(self.path)}",
                 code="wal_damaged",
             )
         return meta
@@ -246,32 +250,32 @@ class DataDirectory:
         return any(_SEGMENT.fullmatch(name) for name in self._files.list_dir(f"{self.path}/wal"))
 
     def first_log(self, chance: RandomSource, *, may_have_data: bool = False) -> str:
-        """Make the log of a node that has no cluster yet, unless an earlier start has made it. Return the node id.
+        """Create the log of a node that is not yet in a cluster, unless it exists, and return the node id.
 
-        Raises OSError, and `StartupError(state_damaged)` if the directory has data but no `META`. Such a node must not
-        say that it is empty: it would give its data up for that of a new cluster. `may_have_data` turns this off.
+        Raises OSError, or `StartupError(state_damaged)` if the directory contains data but no `META`. Such a node must
+        not report itself as empty, or a new cluster would overwrite its data. `may_have_data` skips this check.
         """
         files = self._files
         if self.has_log:
-            files.sync_dir(f"{self.path}/wal")  # an earlier start may have been killed before it did
+            files.sync_dir(f"{self.path}/wal")  # an earlier start may have been killed before syncing
             wal = Wal.open(files, f"{self.path}/wal", node_id="", read_only=True)
-            if may_have_data or wal.last_index <= 1:  # every log begins with one entry
+            if may_have_data or wal.last_index <= 1:  # a new log contains one entry
                 return wal.node_id
         elif may_have_data or not StateDirectory(files, f"{self.path}/state").found():
             node_id = f"{chance.getrandbits(64):016x}"
             Wal.open(files, f"{self.path}/wal", node_id=node_id, segment_bytes=_FIRST_SEGMENT_BYTES).release()
             return node_id
         raise StartupError(
-            f"{self.path} has the data of a node, but no META, which names its cluster; nothing was changed. Put META "
-            "back. Or remove this node with `kvstore leave`, and join it anew with an empty directory. If this is the "
-            "last copy of the data, see `kvstore recover --help`",
+            f"{self.path} contains a node's data but no META file to identify its cluster; nothing was changed. Put "
+            "META back, or remove this node with `kvstore leave` and join it again with an empty directory. If this "
+            "is the last copy of the data, see `kvstore recover --help`",
             code="state_damaged",
         )
 
     def claim(self, meta: Meta) -> None:
-        """Record whose directory this is, even if it belonged to another cluster. Raises `StartupError`.
+        """Write `META`, replacing any previous identity. Raises `StartupError`.
 
-        Call it when the log is there, but before anything is acknowledged.
+        Call this after creating the log and before acknowledging anything.
         """
         try:
             self._files.replace(self._meta_path, msgspec.json.encode(meta))
@@ -279,7 +283,7 @@ class DataDirectory:
             raise StartupError(f"cannot write {self._meta_path}: {error}") from error
 
     def revoked(self) -> dict[str, int]:
-        """Return what `save_revoked` has saved; nothing if the file is missing or damaged. Raises OSError."""
+        """Return the saved revocations, or an empty dict if the file is missing or damaged. Raises OSError."""
         with suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
             return msgspec.json.decode(self._files.read(f"{self.path}/REVOKED"), type=dict[str, int])
         return {}

@@ -1,33 +1,32 @@
-"""`ServerNode` puts a node together: storage, state, consensus and listeners. All requests come in at `handle`.
+"""`ServerNode` ties together storage, the state machine, Raft and the listeners.
 
-`handle(frame, reply)` takes a frame of the native protocol, from the native listener or from an embedded client. It
-calls `reply` exactly once with the response, at once or later on the event loop:
+Every request enters through `handle(frame, reply)`, from the native listener or an embedded client. `reply` is called
+exactly once, either immediately or later on the event loop.
 
-- the first frame of a connection goes to `Authenticator`, which authenticates the client;
-- writes are validated in `_write`, and go to the `Batcher`. Without an admin key, they pass `AdmissionControl` first,
-  which keeps unauthorized writes out of the log;
-- a follower responds to a write with `not_leader` and the leader's address. If a client cannot reach that address, it
-  asks the follower to forward the request (`listeners/relay.py`);
-- a write that only reads is served as a linearizable read (`writes/read_only.py`);
-- reads are validated in `_read`, and go to `Reads`;
-- write intents go to `WriteIntents`, which may also make a write wait;
-- watches go to the `WatchHub`, which sends their events through the client's connection;
-- membership changes and leadership transfers go to consensus.
+- `Hello` goes to the `Authenticator`.
+- Writes are validated in `_write` and go to the `Batcher`. Non-admin writes first pass `AdmissionControl`, which keeps
+  unauthorised writes out of the log.
+- A follower responds to writes with `not_leader` and the leader's address. A client that cannot reach the leader asks
+  the follower to forward them (`listeners/relay.py`).
+- Read-only requests sent as writes are served as linearizable reads (`writes/read_only.py`).
+- Reads are validated in `_read` and go to `Reads`.
+- Write intents go to `WriteIntents`, which may also delay writes.
+- Watches go to the `WatchHub`, which pushes events to the client's connection.
+- Membership changes and leadership transfers go to Raft.
 
-An invalid request gets an `ErrorResult`. If a request was not accepted, or its outcome is unknown, the response is a
-`Failure`.
+An invalid request gets an `ErrorResult`. One that was not accepted, or whose outcome is unknown, gets a `Failure`.
 
-**Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
-directory for this node and cluster, and serve requests: a first start that fails leaves nothing that would stop the
-next one. An initial member of a new cluster opens its listeners first, and waits for the bootstrap
-(`raft/membership/bootstrap.py`). Meanwhile it tells clients and probes what it waits for.
+**Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. The directory is
+claimed only after that, so a failed first start does not block the next one. An initial member of a new cluster opens
+its listeners first, so that it can report to clients and probes while it waits for the bootstrap
+(`raft/membership/bootstrap.py`).
 
-**Stop**: stop reading, transfer leadership, drain the requests in flight, close the listeners, stop consensus. Each
-step has a timeout.
+**Shutdown**: stop reading, transfer leadership, drain in-flight requests, close the listeners and stop Raft. Each step
+has a timeout.
 
-After a storage failure, the node reopens log and state (`recovery.py`). This is like a start, but the directory stays
-locked and the listeners stay open. If damage keeps it from opening the state, or stops it twice at the same entry, it
-rejects all requests until the state is repaired (`raft/snapshot/repair.py`).
+After a storage failure, the node reopens its log and state (`recovery.py`) while keeping the directory locked and the
+listeners open. If the state is too damaged to open, or damage stops the node twice at the same entry, it rejects all
+requests until the state is repaired (`raft/snapshot/repair.py`).
 """
 
 from __future__ import annotations
@@ -99,27 +98,26 @@ from kvstore.work import pause
 if TYPE_CHECKING:
     from kvstore.server.telemetry.http import HttpListener
 
-# How long a stopping leader tries to transfer leadership: a few election timeouts. If it fails, the others elect a
-# leader.
+# How long a stopping leader tries to transfer leadership (a few election timeouts) before leaving it to an election.
 TRANSFER_S = 2.0
-# How long a stopping node waits for the responses to proposed requests.
+# How long a stopping node waits for proposed requests to complete.
 DRAIN_S = 2.0
 
 
 class ServerOptions(Struct, frozen=True, kw_only=True):
-    """The options of one node.
+    """A node's configuration.
 
-    - `members`: the initial members, with this node. Empty if it joins a cluster, or has a data directory already.
-    - `founding_id`: from the names of the initial members and the token. With it, an empty node bootstraps a cluster.
-    - `cluster_id`, `ancestors`: those of the cluster that an empty node joins.
-    - `founders`: the node ids of the initial members. `start` reads them from the directory, like the two above.
-    - `client_listen`, `http_listen`: if empty, there is no such listener. An embedded store has none.
-    - `peer_advertise`, `client_advertise`: the addresses that others and clients are told, if not the above.
-    - `certificates`: the connections of the node use TLS. None: they do not.
-    - `insecure`: also accept connections without TLS, and clients without a certificate.
-    - `quota_bytes`, `client_rate`: 0 means without a limit.
-    - `scrub_interval_s`: how often all data is read and compared with the other replicas. 0 means never.
-    - `admin_key`: creates the first access key. Until the cluster has one, the node serves nobody.
+    - `members`: the initial members, including this node. Empty when joining or using an existing data directory.
+    - `founding_id`: derived from the initial members' names and the token. If set, an empty node bootstraps a cluster.
+    - `cluster_id`, `ancestors`: identify the cluster that an empty node joins.
+    - `founders`: the initial members' node ids. `start` loads this and the previous two from the data directory.
+    - `client_listen`, `http_listen`: empty to disable the listener, as in an embedded store.
+    - `peer_advertise`, `client_advertise`: the addresses to advertise, if they differ from the listen addresses.
+    - `certificates`: enables TLS if set.
+    - `insecure`: also accept plaintext connections, and clients without a certificate.
+    - `quota_bytes`, `client_rate`: 0 means unlimited.
+    - `scrub_interval_s`: how often all data is read and compared with the other replicas. 0 disables scrubbing.
+    - `admin_key`: the request that creates the first access key. If set, clients are rejected until a key exists.
     """
 
     name: str
@@ -147,7 +145,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     admin_key: model.SetAccess | None = None
 
 
-# Requests that `_check_or_rewrite` may refuse or rewrite before they enter the log.
+# Requests that `_check_or_rewrite` may reject or rewrite before they enter the log.
 _CHECKED_BY_LEADER = frozenset(
     {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup, model.Compact}
 )
@@ -156,13 +154,13 @@ RaftFactory = Callable[[ServerOptions, Environment, str, Log], RaftNode]
 
 
 def _with_request(write: codec.Write, mutation: model.Mutation) -> tuple[codec.Write, model.Mutation]:
-    """Return the write with another request, and that request as the followers will decode it."""
+    """Return a copy of `write` that carries `mutation`, and the mutation as followers will decode it."""
     encoded = codec.encode_request(mutation)
     return msgspec.structs.replace(write, request=msgspec.Raw(encoded)), codec.decode_mutation(encoded)
 
 
 class ServerNode:
-    """One node. Call `start`, then `handle` for each request, then `stop`."""
+    """A cluster node. Call `start`, then `handle` for each request, then `stop`."""
 
     def __init__(
         self,
@@ -172,19 +170,19 @@ class ServerNode:
         open_raft: RaftFactory,
         open_storage: OpenStorage = RocksStorage,
     ) -> None:
-        """`open_raft(options, env, data_dir, log)` builds consensus. `assembly.build_node` passes the real one."""
+        """`open_raft(options, env, data_dir, log)` builds the Raft node (see `assembly.build_node`)."""
         self.options = options
         self._env = env
         self._log = RecentEvents(log, env.clock)
         self._slow = SlowRequests(env.clock, lambda: self.machine.access)
         self.time = TimeShares(env.clock.monotonic, env.scheduler.call_later)
         self._open_raft, self._open_storage = open_raft, open_storage
-        self._running = False  # true while requests are taken
+        self._running = False  # whether requests are accepted
         self._started = self._stopped = False
         self._directory: DataDirectory
-        self.bootstrap: Bootstrap | None = None  # while this node waits for it
-        self.repair: Repair | None = None  # while the damaged state is being replaced
-        self._damage: StateDamaged | None = None  # the next reopening has to replace the state
+        self.bootstrap: Bootstrap | None = None  # set while waiting for the bootstrap
+        self.repair: Repair | None = None  # set while a damaged state is being replaced
+        self._damage: StateDamaged | None = None  # if set, the next reopen must replace the state
         self._failed_index, self._failing_since = -1, env.clock.monotonic()  # where storage last failed, and since when
         self._raft: RaftNode
         self._log_clock: LogClock
@@ -199,7 +197,7 @@ class ServerNode:
         self._maintenance: Maintenance
         self._scrub: Scrub
         self._authenticator: Authenticator
-        self._access: Access  # as the connections and watches were last authorized by it
+        self._access: Access  # the keys against which connections and watches were last authorised
         self._quota: Quota
         self.listener: NativeListener | None = None
         self.http: HttpListener | None = None
@@ -208,15 +206,15 @@ class ServerNode:
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.on_recovered: Callable[[], None] = lambda: None
         self._recovery = Recovery(env, self._log, self._probe_room, self._reopen, self._gave_up)
-        self._lost: KvError | None = None  # the reason if log and state could not be opened anew
+        self._lost: KvError | None = None  # set if the log and state could not be reopened
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node. In a new cluster, this returns only when all initial members run, and with a damaged state
-        only when that is repaired. Both waits may be cancelled.
+        """Start the node. On failure, close everything and raise `StartupError`.
 
-        Raises `StartupError`, and then leaves nothing open.
+        In a new cluster this waits for all initial members, and with a damaged state it waits for the repair. Both
+        waits can be cancelled.
         """
         options = self.options
         check_name(options.name)
@@ -271,7 +269,7 @@ class ServerNode:
             raise
 
     async def _start_raft(self) -> RaftNode:
-        """Open log and state, after a repair if the state is damaged. Raises OSError and `StartupError`."""
+        """Start Raft, repairing the state first if it is damaged. Raises OSError or `StartupError`."""
         env, data_dir = self._env, self.options.data_dir
         raft = self._open_raft(self.options, env, data_dir, self._log)
         damage, self._damage = self._damage, None
@@ -301,7 +299,9 @@ class ServerNode:
         except StartupError as error:
             if not is_io_error(damage):
                 raise
-            advice = f"Start the node again, and read on only if the error persists: {error.message}"
+            advice = (
+                f"Start the node again, and continue with the following only if the error persists: {error.message}"
+            )
             raise StartupError(f"the disk cannot be read ({damage}). {advice}") from error
         try:
             if env.tls is not None and not self._started:
@@ -312,22 +312,21 @@ class ServerNode:
             self.repair = None
 
     async def _bootstrap_cluster(self, restored: Meta | None) -> Meta:
-        """Wait until the cluster is bootstrapped, and record it. `restored` is the `META` that a restore has
-        written."""
+        """Wait for the cluster to bootstrap, then write `META`. `restored` is the `META` left by a restore."""
         options = self.options
         if restored is None and not options.founding_id:
             if self._directory.has_log:
-                self._directory.first_log(self._env.rng)  # raises if the directory has data, and has lost its META
+                self._directory.first_log(self._env.rng)  # raises if the directory contains data but no META
             raise StartupError(
-                f"{options.data_dir} is new, so this node cannot know its cluster: give --peers and --cluster-token "
-                "to start a cluster, or use `kvstore join` to join one"
+                f"{options.data_dir} is new and does not belong to a cluster yet: pass --peers and --cluster-token to "
+                "start a cluster, or use `kvstore join` to join one"
             )
         founding, members, ancestors = options.founding_id, options.members, options.ancestors
         if restored is not None:
             founding, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
             moved = {member.name: member for member in options.members}
             members = tuple(moved.get(member.name, member) for member in restored.first_members)
-        # Restored members all have the same data. A sole member has nobody whose data could replace its own.
+        # Existing data is safe if all members restored the same backup, or if no other member could overwrite it.
         node_id = self._directory.first_log(self._env.rng, may_have_data=restored is not None or len(members) == 1)
         own = model.Member(options.name, "", "", node_id, True)
         self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
@@ -346,9 +345,9 @@ class ServerNode:
         self._scrub.start()
 
     async def _reopen(self) -> None:
-        """Open log and state anew, as a restart does. Raises OSError and `StartupError`; then it may be called again.
+        """Reopen the log and state, as a restart would. Can be retried if it raises OSError or `StartupError`.
 
-        Waiting requests fail. Watches are closed, and their clients open them again.
+        Pending requests fail, and watches are closed for their clients to reopen.
         """
         self._running = False
         self._maintenance.stop()
@@ -362,14 +361,14 @@ class ServerNode:
         self._directory.check(self.options.name, self.options.cluster_id)
         self._raft = await self._start_raft()
         self._assemble()
-        self._applied()  # a repaired state may have ended rights, and no entry need follow it
+        self._applied()  # the repaired state may revoke permissions, and there may be no further entry to apply
         self._backpressure(False)
         if not self._stopped:
             self._serve()
             self.on_recovered()
 
     async def stop(self) -> None:
-        """Stop cleanly, within a few seconds even if the other nodes do not respond. May be called twice."""
+        """Shut down cleanly, within a few seconds even if peers are unresponsive. Idempotent."""
         if not self._started or self._stopped:
             return
         self._running = False
@@ -401,13 +400,13 @@ class ServerNode:
 
     @property
     def machine(self) -> Machine:
-        """The state machine. Do not keep it: an installed snapshot replaces it."""
+        """The state machine. Do not cache it, because installing a snapshot replaces it."""
         return cast(Machine, self._raft.machine)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
-        """Respond to `frame` through `reply`, exactly once. A client's mistake never raises."""
+        """Respond to `frame` through `reply`, exactly once. Invalid requests never raise."""
         kind = type(frame)
         if not self._running:
             reply(self._failure(frame.id, self._not_running()))
@@ -429,21 +428,21 @@ class ServerNode:
             self._execute_other(frame, reply, NOBODY if connection is None else connection.actor)
 
     def caller(self, connection: ClientConnection | None) -> int:
-        """Return whose fair share of the pools a connection uses (`kvstore/shares.py`)."""
+        """Return the caller whose fair share the connection counts towards (`kvstore/shares.py`)."""
         return self._access.caller(NOBODY if connection is None else connection.actor)
 
     def account(self, connection: ClientConnection | None) -> int:
-        """Return who is charged for the time of a connection."""
+        """Return the account that is charged for the connection's processing time."""
         return self._access.account(NOBODY if connection is None else connection.actor)
 
     def gone(self, connection: ClientConnection) -> None:
-        """Forget the watches and write intents of a connection that was closed."""
+        """Release the watches and write intents of a closed connection."""
         if self._running:
             self._watches.gone(connection)
             self._intents.gone(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
-        """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
+        """Return the node's status. With `digest`, this hashes the whole state and may yield to the event loop."""
         raft, machine = self._raft, self.machine
         status, now_ms = raft.status(), self._env.clock.wall_ms()
         return model.NodeStatus(
@@ -476,12 +475,11 @@ class ServerNode:
         )
 
     def damage_alarms(self) -> tuple[str, ...]:
-        """Return the alarm of a node that has no status, because it is waiting for its repair."""
+        """Return the alarms to report while the node is awaiting repair and `status` is unavailable."""
         return (f"{STATE_DAMAGED}:{self.options.name}",) * (self.repair is not None)
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
-        """Respond with the status, which every client needs to find the leader. Only an admin key also gets the
-        addresses and ids with which nodes meet each other."""
+        """Respond with the status, which clients need to find the leader. Only admins see peer addresses and ids."""
         rights = self.machine.access.rights(actor)
         try:
             if rights is None:
@@ -494,7 +492,7 @@ class ServerNode:
 
         def tell() -> None:
             while frame.digest and self.machine.is_applying and pause():
-                pass  # a digest has whole entries
+                pass  # the digest must not include a partly applied entry
             try:
                 status = self.status(digest=frame.digest)
             except OSError as error:
@@ -512,7 +510,7 @@ class ServerNode:
             tell()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
-        """Validate a write, and pass it on towards the log."""
+        """Validate a write and submit it to the log."""
         raft, actor = self._raft, NOBODY if connection is None else connection.actor
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leading(raft)))
@@ -524,14 +522,14 @@ class ServerNode:
                 frame, mutation = _with_request(frame, self._check_or_rewrite(mutation, actor))
             if self._quota.exceeded:
                 self._quota.check(mutation)
-            if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
-                raise Refused("session, seq and acked_below are numbers from 0 to 2^63 - 1")
+            if (frame.session | frame.seq | frame.acked_below) >> 63:  # non-zero if any is negative or too large
+                raise Refused("session, seq and acked_below must be between 0 and 2^63 - 1")
             if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
             if raft.machine.damage:  # once committed, a write that cannot be applied would stop this node
                 self.machine.check_readable(mutation)
         except Refused as error:
-            # If an earlier attempt has succeeded, for example before the quota was exceeded, repeat its response.
+            # An earlier attempt may have succeeded, say before the quota was exceeded. If so, replay its response.
             kept = self.machine.kept_response(frame, actor)
             reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
@@ -546,7 +544,7 @@ class ServerNode:
         if self._intents.granted:
             if type(mutation) is model.RunCommands and mutation.defers:
                 if (deferred := self._intents.defer(mutation, actor)) is not mutation:
-                    with suppress(Refused):  # if the markers make it too large, it ignores the intents
+                    with suppress(Refused):  # ignore the intents if the markers make the request too large
                         frame, mutation = _with_request(frame, deferred)
             elif self._intents.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
                 return
@@ -559,11 +557,14 @@ class ServerNode:
             self._screening.submit(frame, mutation, reply, actor)
 
     def _check_or_rewrite(self, mutation: model.Mutation, actor: int) -> model.Mutation:
-        """Return a compaction that need not wait, or the note of a backup with this node's time. Otherwise raises
-        `Refused`."""
+        """Check a compaction, or stamp a `NoteBackup` with this node's time.
+
+        Raises `Refused` if the compaction must wait for a backup follower, or if only the leader may propose the
+        request.
+        """
         if isinstance(mutation, model.Compact):
             if self._access.caller(actor) == ADMINS and self._reads.followers.hold_back(mutation.revision):
-                why = "a follower of backups has not saved these revisions yet; ask again in a moment"
+                why = "a backup follower has not saved these revisions yet; try again in a moment"
                 raise Refused(why, code="backup_behind")
             return mutation
         if not isinstance(mutation, model.NoteBackup):
@@ -575,7 +576,7 @@ class ServerNode:
             request = codec.decode_read(frame.request)
             limits.check_read(request, len(frame.request))
             if frame.level not in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
-                raise Refused(f"there is no read level {frame.level}")
+                raise Refused(f"unknown read level {frame.level}")
         except Refused as error:
             reply(refusal(frame.id, error))
             return
@@ -606,7 +607,7 @@ class ServerNode:
         connection: ClientConnection | None,
     ) -> None:
         if connection is None:
-            reply(refusal(frame.id, Refused("a watch needs a connection to send its events on")))
+            reply(refusal(frame.id, Refused("a watch requires a connection")))
         elif isinstance(frame, codec.Watch):
             self._watches.open(frame, reply, connection)
         elif isinstance(frame, codec.WatchCredit):
@@ -629,8 +630,8 @@ class ServerNode:
         needs_proof = tls is not None and not tls.accepts_plain and not hello.name
         if needs_proof and connection is not None and not (connection.certificate and connection.certificate.name):
             message = (
-                "this node only serves clients that show a certificate or an access key: `kvstore certs client NAME` "
-                "makes a certificate. Pass it as in kvstore://host:port?ca=ca.pem&certificate=NAME.pem"
+                "this node requires a client certificate or an access key. Create a certificate with `kvstore certs "
+                "client NAME`, and pass it as in kvstore://host:port?ca=ca.pem&certificate=NAME.pem"
             )
             admitted(Refused(message, code="certificate_missing"))
         elif hello.protocol != codec.PROTOCOL_VERSION:
@@ -639,7 +640,7 @@ class ServerNode:
             message = f"this is cluster {own}, not {hello.cluster_id}; check the endpoints"
             admitted(Refused(message, code="wrong_cluster"))
         elif connection is None:
-            admitted(None)  # it proves nothing, and so it is nobody
+            admitted(None)  # without a connection, requests are anonymous
         else:
             self._authenticator.admit(hello, connection, admitted)
 
@@ -664,7 +665,7 @@ class ServerNode:
             reply(refusal(frame.id, key_revoked() if rights is None else rights.needs_admin()))
         elif isinstance(frame, codec.MemberAdd):
             if frame.cluster_id != self.options.cluster_id:
-                message = f"this is cluster {self.options.cluster_id}, the new node is of {frame.cluster_id}"
+                message = f"this is cluster {self.options.cluster_id}, but the new node belongs to {frame.cluster_id}"
                 done(Refused(f"{message}; join with this cluster's token", code="wrong_cluster"))
                 return
             new = model.Member(frame.name, frame.peer_address, frame.client_address, frame.node_id, voter=False)
@@ -674,22 +675,22 @@ class ServerNode:
         elif isinstance(frame, codec.MemberRemove):
             raft.remove(frame.name, done, force=frame.force)
         else:
-            assert isinstance(frame, codec.TransferLeader), f"no way to handle {type(frame).__name__}"
+            assert isinstance(frame, codec.TransferLeader), f"unexpected frame type {type(frame).__name__}"
             raft.transfer(frame.name, done)
 
     def _lags(self) -> bool:
-        """True while a new leader may not have applied everything that was committed before."""
+        """Return whether entries committed in earlier terms may still be unapplied."""
         return self.machine.applied_term != self._raft.term
 
-    # --- numbers for metrics (metrics.Observed) -----------------------------------------------------------------------
+    # --- metrics (implements metrics.MetricsSource) -------------------------------------------------------------------
 
     def statistics(self) -> dict[str, float]:
-        """Return the numbers of `metrics.STATISTICS`. An unknown number is left out."""
+        """Return the values for `metrics.STATISTICS`, omitting any that are unavailable."""
         found: dict[str, float] = {"quota_bytes": self.options.quota_bytes, **self._raft.snapshot_statistics()}
         found |= self.machine.backups.statistics(self._env.clock.wall_ms())
         if (memory_bytes := self._env.resident_bytes()) is not None:
             found["memory_bytes"] = memory_bytes
-        # A node whose disk has failed must still tell the rest. Its status has the error.
+        # If the disk has failed, still report the other values. The error itself appears in the status.
         with suppress(OSError):
             found["disk_free_bytes"], found["disk_total_bytes"] = self._env.files.space(self.options.data_dir)
         with suppress(OSError):
@@ -697,10 +698,10 @@ class ServerNode:
         return found
 
     def _report(self, actor: int) -> model.NodeReport:
-        """Return the report for a client whose access key is valid. Events name addresses, files and access keys."""
+        """Build the report for an authenticated client. Only admins see events, which reveal addresses and keys."""
         machine, now_ms, state = self.machine, self._env.clock.wall_ms(), self.state()
         rights = machine.access.rights(actor)
-        assert rights is not None, "the read was refused before"
+        assert rights is not None, "the read should already have been rejected"
         found = self.statistics() | {"watches": self._watches.count}
         found |= {name: int(state[name]) for name in ("records_bytes", "history_bytes", "sessions", "leases")}
         for name, meter in (("commit", self._batcher.commit_times), ("fsync", self._raft.sync_times)):
@@ -722,7 +723,7 @@ class ServerNode:
         )
 
     def queues(self) -> dict[str, int]:
-        """The length of each queue."""
+        """Return the length of each queue."""
         batcher = self._batcher
         return {
             "writes": batcher.waiting,
@@ -736,7 +737,7 @@ class ServerNode:
         return {"commit": self._batcher.commit_times, "fsync": raft.sync_times, "apply": raft.apply_times}
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
-        """Return by the name of each access key how many seconds it has used, and how many it has waited."""
+        """Return the seconds used and the seconds spent waiting, by access key name."""
         accounts, found = self.time.accounts, {}
         for name, key in self._access.by_name.items():
             if own := [accounts[one] for one in (key.number, keep_alive_account(key.number)) if one in accounts]:
@@ -744,32 +745,32 @@ class ServerNode:
         return found
 
     def proposed(self) -> tuple[int, int]:
-        """The number of proposed entries, and of the requests in them."""
+        """Return the numbers of proposed entries and proposed requests."""
         return self._batcher.proposed_entries, self._batcher.proposed_requests
 
     def watchers(self) -> tuple[int, int]:
-        """The number of watches, and of those that lag."""
+        """Return the numbers of open watches and lagging watches."""
         return self._watches.count, self._watches.lagging
 
     def why_not_serving(self) -> str:
-        """Return why this node refuses all requests. Empty if it takes them."""
+        """Return why this node is rejecting all requests, or "" if it is serving."""
         return "" if self._running else self._not_running().message
 
     def has_started(self) -> bool:
-        """Return whether there are log and state to report on."""
+        """Return whether startup has completed, so that the log and state are available."""
         return self._started
 
     def state(self) -> dict[str, int | str]:
         return self.machine.describe(False)
 
     def certificate_left_s(self) -> float | None:
-        """The seconds until the node's certificate, or a CA above it, expires. None if it has none."""
+        """Return the seconds until the certificate or a CA in its chain expires, or None without TLS."""
         return None if self._certificate is None else self._certificate.left_s
 
     def listener_stats(self) -> NativeStats | None:
         return None if self.listener is None else self.listener.stats()
 
-    # --- events of consensus ------------------------------------------------------------------------------------------
+    # --- Raft callbacks -----------------------------------------------------------------------------------------------
 
     def _leadership_changed(self, leading: bool) -> None:
         self.leader_changes += 1
@@ -784,8 +785,10 @@ class ServerNode:
         self._batcher.leadership_changed(leading)
 
     def _charge_entry(self, seconds: float, now: float) -> None:
-        """Divide the time of an entry among its keys, by their counted work. Followers do this too. So they know who is
-        active, and a new leader knows the debts."""
+        """Split the time spent applying an entry among its access keys, in proportion to their counted work.
+
+        Followers do this too, so that they know which keys are active and have the usage at hand if they become leader.
+        """
         charged_work = self.machine.charged_work
         if len(charged_work) == 1:
             self.time.charge_entry(charged_work[0][0], seconds, now)
@@ -812,23 +815,23 @@ class ServerNode:
         changed, self._access = access.changed_since(self._access), access
         self._refuse_revoked()
         if not changed:
-            return  # this node has a new state, with the same keys
+            return  # the state was replaced, but its keys are unchanged
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.listener is not None:
             self.listener.dismiss(lambda actor: access.rights(actor) is not None, key_revoked())
         self._watches.access_changed()
 
     def _refuse_revoked(self) -> None:
-        """Refuse the revoked certificates at all ports, and close their connections."""
+        """Reject revoked certificates on all ports, and close their connections."""
         if self._env.tls is not None:
             self._env.tls.trust.set_revoked(self._access.revoked)
             try:
                 self._directory.save_revoked(self._access.revoked)
-            except OSError as error:  # the next start tries again
-                self._log.error("the copy of the revoked certificates is outdated", error=str(error))
+            except OSError as error:  # retried at the next start
+                self._log.error("failed to save the list of revoked certificates", error=str(error))
 
     def _failed(self, error: KvError) -> None:
-        """Tell the process that consensus has stopped (`on_fatal`). After a storage failure, try to come back."""
+        """Report that Raft has stopped, and start recovery if the cause was a storage failure."""
         self.on_fatal(error)
         if not isinstance(error, StorageFailure):
             return
@@ -840,19 +843,19 @@ class ServerNode:
         self._recovery.begin(at_once=isinstance(error, StateDamaged))
 
     def _probe_room(self) -> None:
-        """Raise OSError while the node still lacks what made it stop. Runs in a thread."""
+        """Raise OSError if the condition that stopped the node persists. Runs in a thread."""
         if self._raft.is_syncing:
-            raise TimeoutError("a sync of the log has not returned")
+            raise TimeoutError("a log sync is still in progress")
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
         check_headroom(self._env.files, self.options.data_dir, failure.room_bytes)
 
     def _gave_up(self, error: KvError) -> None:
-        """Note that log and state are closed and cannot be opened again."""
+        """Record that the log and state cannot be reopened."""
         self._lost = error
         self.on_fatal(error)
 
-    # --- parts --------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _check_listeners(self) -> None:
         options = self.options
@@ -872,9 +875,9 @@ class ServerNode:
                 )
             elif options.certificates is None:
                 raise StartupError(
-                    f"{address} can be reached from other machines, and this node has no certificate: make one with "
-                    "`kvstore certs`, and pass --certs. Or listen on 127.0.0.1, or pass --insecure if everyone who can "
-                    "reach it may read and change everything",
+                    f"{address} is reachable from other machines, but this node has no certificate: create one with "
+                    "`kvstore certs` and pass --certs. Alternatively, listen on 127.0.0.1, or pass --insecure to "
+                    "give full access to anyone who can reach it",
                     code="address_not_loopback",
                 )
 
@@ -941,7 +944,7 @@ class ServerNode:
             await self._listen(self.options.client_listen, listener.start)
             self.listener = listener
         if self.options.http_listen and self.http is None:
-            # Imported only here, so that a node without this listener starts faster and needs less memory.
+            # Imported lazily to save startup time and memory when there is no HTTP listener.
             from kvstore.server.telemetry.http import HttpListener
 
             http = HttpListener(self._env, self, self._log)
@@ -958,7 +961,7 @@ class ServerNode:
 
     async def _close_listeners(self) -> None:
         if self.listener is not None:
-            # The listener has a time limit of its own, after which it cuts the connections.
+            # The listener also has its own timeout, after which it aborts the connections.
             await self._within(DRAIN_S, self.listener.close)
         if self.http is not None:
             await self.http.stop()
@@ -972,7 +975,7 @@ class ServerNode:
             return StateDamaged(self.repair.damage)
         if self.bootstrap is not None:
             return Unavailable(self.bootstrap.why_waiting)
-        # The listeners open a moment before the directory is claimed (`start`).
+        # During startup, the listeners open shortly before the directory is claimed.
         return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
 
     def _backpressure(self, is_on: bool) -> None:
@@ -999,7 +1002,7 @@ class ServerNode:
         return transferred
 
     async def _within(self, timeout_s: float, begin: Callable[[Callable[[], None]], None]) -> None:
-        """Run `begin(done)`, and wait until `done()` was called or the time is over."""
+        """Call `start(done)`, and wait until `done()` is called or the timeout expires."""
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done() -> None:

@@ -1,6 +1,6 @@
-"""Work on a data directory while no node runs on it: restore a backup, recover a surviving node, inspect it.
+"""Offline operations on a data directory: restoring a backup, recovering a surviving node, and inspection.
 
-Each of these locks the directory, so it cannot meet a running node.
+Each operation locks the directory, so it cannot interfere with a running node.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ from kvstore.system.env import Files, RandomSource
 
 
 class Restored(Struct, frozen=True):
-    """`ancestors` begin with the cluster of the backup. `later_keys` and `changed_keys` are `later_keys` and `changed_keys` of
-    `RestoredAccess`."""
+    """The result of a restore.
+
+    `ancestors` starts with the backup's cluster. See `RestoredAccess` for `later_keys` and `changed_keys`.
+    """
 
     ancestors: tuple[str, ...]
     backup_sha256: bytes
@@ -67,30 +69,31 @@ def restore(
     progress: Callable[[int], object] = lambda records: None,
     trusted: Sequence[WriteKey] = (),
 ) -> Restored:
-    """Restore a backup into `data_dir`, which must be empty or missing. It becomes that of the node `name`.
-    `file` is one backup, or a base with the changes after it. If there are `trusted` keys, one must have signed it.
+    """Restore a backup into `data_dir`, which must be empty or missing, for the node `name`.
 
-    The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
-    then they bootstrap one cluster at their first start. Its id is new, so no other cluster can mix with it.
+    `file` is a single backup, or a base backup with subsequent changes. If `trusted` keys are given, one of them must
+    have signed it.
 
-    On return, everything is durable. Raises `Refused` as `read_backup` does, `StartupError`
-    (`data_dir_not_empty`, `data_dir_in_use`, …), or OSError. The directory is then empty again, except for `LOCK`, or
-    the error says what to remove.
+    Restore each of `members` with the same file, names and token. On their first start they bootstrap a cluster with a
+    new id, which cannot be confused with any other.
 
-    No node may start on the rest of a restore that was killed. So the directory is first claimed for a cluster that
-    does not exist, and for the new one only when the state is durable. The log is made last: without it, no node starts
-    in a directory that is claimed.
+    The data is durable on return. Raises `Refused` (see `read_backup`), `StartupError` (`data_dir_not_empty`,
+    `data_dir_in_use`, …) or OSError. A failed restore removes everything that it created except `LOCK`, or else the
+    error lists what to remove.
+
+    A node must never start from an interrupted restore. The directory is therefore marked `UNFINISHED` until the state
+    is durable, and the log, without which a node will not start in a claimed directory, is created last.
     """
     check_name(name)
     if name not in {member.name for member in members}:
         raise StartupError(f"{name} is not among the members of the new cluster: {', '.join(m.name for m in members)}")
-    _check_empty(files, data_dir)  # first without a lock, so that a foreign directory does not even get a LOCK
+    _check_empty(files, data_dir)  # check before locking too, to avoid leaving a LOCK in an unrelated directory
     with closing(DataDirectory(files, data_dir)) as directory:
         _check_empty(files, data_dir)
         try:
             directory.claim(Meta.of(name, UNFINISHED))
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
-                # RocksDB syncs the files in the directory that it makes, but not the entry of the directory itself.
+                # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
                 filling, configuration = StateBuilder(storage), Configuration.of(members).encode()
                 if isinstance(file, Replay):
@@ -110,17 +113,18 @@ def restore(
 
 def _check_empty(files: Files, data_dir: str) -> None:
     found = [entry for entry in files.list_dir(data_dir) if entry not in ("LOCK", "lost+found")]
-    if set(found) <= {"META.tmp"}:  # this file has no meaning yet, and will be overwritten
+    if set(found) <= {"META.tmp"}:  # a leftover that will be overwritten
         return
     meta, what = _whose(files, data_dir), " and ".join(found)
     if meta is None or not set(found) <= {"KEY", "META", "META.tmp", "state", "wal"}:
         why = f"is not empty ({', '.join(found[:4])}): restore into a new directory"
     elif meta.cluster_id == UNFINISHED:
-        why = f"has the rest of an interrupted restore: remove {what} from it, and repeat"
+        why = f"contains an interrupted restore: remove {what} from it, and try again"
     else:
         why = (
-            f"has the data of node {meta.name} of cluster {meta.cluster_id}. If it is from a restore that was killed, "
-            f"and no node has run on it, remove {what} from it, and repeat. Otherwise restore into a new directory"
+            f"contains the data of node {meta.name} of cluster {meta.cluster_id}. If it was left by a restore that "
+            f"was killed, and no node has used it, remove {what} from it, and try again. Otherwise, restore into a "
+            "new directory"
         )
     raise StartupError(f"{data_dir} {why}; nothing was changed", code="data_dir_not_empty")
 
@@ -139,7 +143,7 @@ def _begin_log(files: Files, data_dir: str, node_id: str, index: int) -> None:
 
 
 def _empty(files: Files, data_dir: str, why: BaseException) -> None:
-    """Remove what a failed restore has made: the log first, and `META` last. Raises `StartupError`."""
+    """Remove the files of a failed restore, the log first and `META` last. Raises `StartupError`."""
     try:
         for part in ("wal", "state"):
             files.remove_tree(f"{data_dir}/{part}")
@@ -151,7 +155,7 @@ def _empty(files: Files, data_dir: str, why: BaseException) -> None:
     except OSError as error:
         raise StartupError(
             f"the restore failed ({str(why) or type(why).__name__}), and its files could not be removed ({error}): "
-            f"check the disk, remove META, state and wal from {data_dir}, and repeat"
+            f"check the disk, remove META, state and wal from {data_dir}, and try again"
         ) from why
 
 
@@ -181,7 +185,7 @@ def _fill_by_replay(
     if access.revoked:
         filling.add_revocations(access.revoked)
     filling.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
-    # Members may only meet if they have the same state.
+    # Hash the whole state, so that only members with identical data can form a cluster.
     digest = hashed.digest()
     revoked = sorted(access.revoked.items())
     state = hashlib.sha256(
@@ -214,7 +218,7 @@ def _fill(
         if isinstance(chunk, backup.Header):
             header = chunk
             continue
-        assert header is not None, "a backup begins with its header"
+        assert header is not None, "a backup must start with a header"
         if isinstance(chunk, backup.Access):
             access_keys += chunk.keys
         elif isinstance(chunk, backup.Revoked):
@@ -239,15 +243,15 @@ def _fill(
                 header.made_ms,
                 tuple(key.name for key in access_keys),
             )
-    raise AssertionError("a backup ends with its end")
+    raise AssertionError("the backup has no end marker")
 
 
-# --- opening the files of a node --------------------------------------------------------------------------------------
+# --- opening a node's files -------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
-    """Like `open_checked`, but the log can be written."""
+    """Open and verify the state (read-only) and the log (writable)."""
     with open_checked(files, data_dir, partial(open_read_only, open_storage)) as (_, machine):
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index if machine else 0)
         try:
@@ -257,7 +261,7 @@ def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[
 
 
 def _applied(machine: Machine | None) -> tuple[bytes, tuple[int, int]]:
-    """Return the members in the state, and its position: term, index."""
+    """Return the state's encoded membership and its applied (term, index)."""
     return (b"", (0, 0)) if machine is None else (machine.members, (machine.applied_term, machine.applied_index))
 
 
@@ -272,19 +276,19 @@ class Recovered(Struct, frozen=True):
 
 
 def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
-    """Make the node of this directory the only member of a new cluster. For the last survivor of an old one.
+    """Turn the last survivor of a cluster into the sole member of a new one.
 
-    Everything in its log counts from then on, even if it was never acknowledged. Entries that only other nodes had are
-    lost. Clients may know the revisions of those entries, so the new cluster skips revisions as a restore does.
-    Raises the `StartupError` of a start.
+    Every entry in its log will be committed, even if it was never acknowledged, and entries held only by other nodes
+    are lost. Clients may have seen the lost revisions, so the new cluster skips ahead, as after a restore. Raises the
+    same `StartupError` codes as starting a node.
     """
     if not files.exists(f"{data_dir}/META") and not files.list_dir(f"{data_dir}/wal"):
-        raise StartupError(f"there is no node's data in {data_dir}")
+        raise StartupError(f"no node data found in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.check(name)
         if meta is not None:
             upgrade(files, open_storage, directory, meta)
-        ancestors = () if meta is None else meta.lineage  # without META, nobody knows whose data this is
+        ancestors = () if meta is None else meta.lineage  # without META, the original cluster is unknown
         with _opened(files, open_storage, data_dir) as (wal, machine):
             applied, applied_at = _applied(machine)
             if applied_at[1] and wal.term_at(applied_at[1]) != applied_at[0]:
@@ -294,16 +298,16 @@ def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_
             if own is None:
                 known = ", ".join(member.name for member in configuration.members) or "nobody"
                 raise StartupError(
-                    f"{name} is not a member by its own log, which knows {known}: recover another node",
+                    f"{name} is not a member according to its own log, which lists {known}: recover another node",
                     code="removed_from_cluster",
                 )
-            # Change the id first. After a crash here, no other node talks to this one, and it cannot lead alone.
+            # Change the id first. After a crash here, the node can neither talk to its old peers nor lead alone.
             new_id = derive_cluster_id(
                 bootstrap_hash([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id]
             )
             directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
-            wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date
+            wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
             wal.append(bytes([EntryKind.DATA]) + _skipping_revisions(), wal.last_index + 1, wal.term)
             wal.append(bytes([EntryKind.MEMBERS]) + alone.encode(), wal.last_index + 1, wal.term)
             wal.sync()
@@ -322,11 +326,12 @@ def _skipping_revisions() -> bytes:
 def replay(
     files: Files, open_storage: OpenStorage, data_dir: str, skipped: Collection[int], tell: Callable[[int, bool], None]
 ) -> None:
-    """Apply the whole log to the state, without the requests of the `skipped` entries. Then empty the log, so that no
-    node that joins gets these entries. Call this only after `recover`: the state then differs from that of the others.
+    """Apply the whole log except for the `skipped` entries, then clear it so that joining nodes never receive them.
 
-    `tell(index, is_skipped)` is called before each entry. If the process dies, `recover` and this can be repeated.
-    Raises the `StartupError` of a start, and `Refused` if a skipped entry is not one with requests.
+    Call this only after `recover`, because the state will diverge from that of the other nodes. If the process dies,
+    both can be repeated. `progress(index, is_skipped)` is called before each entry.
+
+    Raises `StartupError` as when starting a node, and `Refused` if an entry fails or a skipped one is not a data entry.
     """
     with (
         closing(DataDirectory(files, data_dir)),
@@ -336,7 +341,9 @@ def replay(
         files.sync_dir(f"{data_dir}/state")
         with_requests = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
         if wrong := sorted(set(skipped) - with_requests):
-            raise Refused(f"the log has no entry {wrong[0]} with requests; repeat the command with another number")
+            raise Refused(
+                f"the log has no entry {wrong[0]} with requests; run the command again with a different index"
+            )
         for payload, index, term in wal.entries[machine.applied_index + 1 - wal.first_index :]:
             tell(index, index in skipped)
             try:
@@ -344,7 +351,7 @@ def replay(
             except (OSError, StartupError):
                 raise
             except Exception as error:
-                raise Refused(f"entry {index} fails with {error!r}; repeat with --skip-entry {index}") from error
+                raise Refused(f"entry {index} failed with {error!r}; run again with --skip-entry {index}") from error
         machine.flush()
         wal.reset(machine.applied_index, machine.applied_term)
         wal.sync()
@@ -354,9 +361,9 @@ def replay(
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:
-    """Return the content of a data directory as plain data. Changes nothing. Raises a start's `StartupError`."""
+    """Describe a data directory as plain data, without modifying it. Raises `StartupError`."""
     if not files.is_dir(data_dir) or not files.exists(f"{data_dir}/META"):
-        raise StartupError(f"there is no node's data in {data_dir}")
+        raise StartupError(f"no node data found in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.meta()
         directory.check(meta.name)  # raises if the log is missing

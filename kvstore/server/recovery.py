@@ -1,11 +1,11 @@
-"""Brings a node back that stopped because of a shortage: of disk space, file descriptors or memory.
+"""Recovers a node that stopped because it ran out of disk space, file descriptors or memory.
 
-Such a node takes no part in consensus and refuses writes (`raft/log/storage_failure.py`). Every few seconds it checks
-whether there is enough again, with some in reserve. Then it opens log and state anew, as a restart does. It reads them
-from the disk and uses nothing that was in memory. So nothing is lost or done twice. Clients keep their connections.
+Such a node leaves consensus and rejects writes (`raft/log/storage_failure.py`). Every few seconds it checks whether the
+resource is available again, with some headroom, and then reopens its log and state as a restart would. Everything is
+reloaded from disk, so nothing is lost or applied twice. Clients stay connected.
 
-A node whose disk has hung or failed comes back in the same way, so a failed sync is never retried. So does one that has
-stopped because of a damaged state, but it starts immediately.
+A hung or failed disk is handled in the same way, so a failed sync is never retried. The same goes for a damaged state,
+except that recovery starts immediately.
 """
 
 from __future__ import annotations
@@ -20,18 +20,21 @@ from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.shortage import is_io_error, lacked_by
 from kvstore.system.timing.countdown import Countdown
 
-# A check costs a few file operations. To come back costs the node a replay of its log, and perhaps the others an
-# election. So if the node soon stops again, it waits twice as long each time.
+# Probing is cheap, but recovery costs a log replay and possibly an election, so the interval doubles whenever the node
+# fails again soon after recovering.
 LOOK_S, LOOK_MAX_S = 1.0, 4.0
 SOON_S = 60.0
-# Errors that may pass by themselves. While the node was silent, another program may have taken its port. Or the name of
-# its address is not found for a moment, or descriptors are short again.
+# Errors worth retrying: another program may have taken the port in the meantime, name resolution may fail briefly, or
+# file descriptors may have run out again.
 _TRANSIENT = ("address_in_use", "startup_failed")
 
 
 class Recovery:
-    """`probe()` raises OSError while the shortage lasts; it runs in a thread. `reopen()` may raise OSError and
-    `StartupError`. `gave_up(error)` is called if only a restart or a person can bring the node back."""
+    """Probes until the node can be reopened.
+
+    `probe()` runs in a thread and raises OSError while the shortage lasts. `reopen()` may raise OSError or
+    `StartupError`. `on_failure(error)` is called if the node needs a restart or manual intervention.
+    """
 
     def __init__(
         self,
@@ -54,16 +57,16 @@ class Recovery:
 
     @property
     def is_recent(self) -> bool:
-        """Whether the node has come back within the last `SOON_S`."""
+        """Whether the node recovered within the last `RECENT_S`."""
         return self._env.clock.monotonic() - self._came_back_at < SOON_S
 
     def begin(self, *, at_once: bool = False) -> None:
-        """Check from now on whether the shortage has ended. With `at_once`, the first attempt needs no check."""
+        """Start probing. With `immediately`, make the first attempt without waiting or probing."""
         self._wait_s = min(2 * self._wait_s, LOOK_MAX_S) if self.is_recent else LOOK_S
         self._probed(None, None) if at_once else self._wait()
 
     async def stop(self) -> None:
-        """Stop checking. Returns when no reopening is under way."""
+        """Stop probing, and wait for any reopen in progress."""
         self._is_stopped = True
         self._countdown.stop()
         if self._reopening is not None:
@@ -82,7 +85,7 @@ class Recovery:
         if error is None:
             self._reopening = asyncio.get_running_loop().create_task(self._come_back())
         else:
-            self._limited_log.warning("the node waits until it can go on", "waits", error=str(error))
+            self._limited_log.warning("the node is waiting to recover", "waits", error=str(error))
             self._wait()
 
     async def _come_back(self) -> None:
@@ -91,12 +94,12 @@ class Recovery:
         except (OSError, MemoryError, StartupError) as error:
             has_transient_code = isinstance(error, StartupError) and error.code in _TRANSIENT
             if lacked_by(error) or is_io_error(str(error)) or has_transient_code:
-                self._log.warning("the node could not come back yet", error=str(error))
+                self._log.warning("the node could not recover yet", error=str(error))
                 self._wait()
             else:
                 self._gave_up(error if isinstance(error, KvError) else StartupError(f"cannot open the data: {error}"))
         except Exception as error:
-            self._gave_up(InternalError(f"opening the data again met a bug: {error!r}"))
+            self._gave_up(InternalError(f"unexpected error while reopening the data: {error!r}"))
         else:
             self._came_back_at = self._env.clock.monotonic()
-            self._log.info("the node takes part again")
+            self._log.info("the node has recovered")

@@ -1,10 +1,10 @@
-"""Reads all data once a day, so that latent damage is found while healthy copies still exist.
+"""Reads all data periodically (daily by default), to find latent damage while healthy copies still exist.
 
-A scrub begins on all replicas at the same entry: the first whose log time is in a new interval. It has two steps:
+All replicas start a scrub at the same entry: the first whose log time falls in a new interval. Each node then:
 
-1. The node hashes its records and access keys as of that entry, and exchanges the digest with its peers. A difference
-   raises an alarm. Nothing is repaired, because a bug may have changed the majority.
-2. The node reads its state and its log from the disk, and verifies their checksums (`raft/integrity.py`).
+1. Hashes its records and access keys as of that entry, and compares the digest with its peers. A mismatch raises an
+   alarm but is not repaired, because a bug may have affected the majority.
+2. Reads its state and log from disk and verifies their checksums (`raft/integrity.py`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,11 @@ from kvstore.system.timing.countdown import Countdown
 # A page takes about 2 ms, so a scrub uses a tenth of a core and hashes 25,000 records a second.
 PAGE_RECORDS, PAGE_EVERY_S = 500, 0.02
 _POLL_S = 1.0
-# Nodes may share their storage, so each starts verifying at a random time within this share of the interval.
+# Nodes may share storage, so each starts verifying at a random time within this fraction of the interval.
 _STAGGER = 0.01
 
 
 class Scrub:
-    """The scrubs of one node."""
-
     def __init__(self, env: Environment, raft: RaftNode, machine: Machine, log: Log) -> None:
         self._env, self._raft, self._machine, self._log = env, raft, machine, log
         self._countdown = Countdown(env.scheduler.call_later)
@@ -37,10 +35,10 @@ class Scrub:
 
     def _hash_page(self, hashed: PagedHash) -> None:
         scan, more = self._machine.scrub, None
-        if scan is not None and scan.records.is_open:  # the installation of a snapshot closes it
+        if scan is not None and scan.records.is_open:  # installing a snapshot closes the scan
             try:
                 records, more = scan.records.page(PAGE_RECORDS)
-            except OSError as error:  # if that is damage, the storage has recorded it
+            except OSError as error:  # the storage layer has already recorded any damage
                 self._log.error("scrub failed", error=str(error))
                 self._raft.verify_files()
         if scan is None or more is None:

@@ -1,18 +1,18 @@
-"""Converts a data directory of an earlier release (1.0.0, or a commit before 2.0.0) when a node first opens it.
+"""Upgrades a data directory from before release 2.0.0 when a node first opens it.
 
-The state of those releases can be read as it is: each later field has a default. Their requests cannot be replayed,
-because this program lacks their rules. So the upgrade refuses a log with a request that the state has not applied, and
-changes nothing. Unapplied no-ops and membership changes stay in the log: they mean the same in all versions, and a
-leadership transfer during a clean stop often leaves a no-op behind.
+The old state can be read unchanged, because every field added since has a default. Old requests cannot be replayed,
+because this version no longer implements their semantics, so the upgrade fails without changing anything if the log
+contains an unapplied request. Unapplied no-ops and membership changes are kept: they mean the same in all versions, and
+the leadership transfer during a clean shutdown often leaves a no-op behind.
 
-The upgrade has three steps. Each is atomic, and after a crash the next start repeats them:
+There are three atomic steps, which the next start repeats after a crash:
 
-1. Drop the applied entries from the log, so that no peer is ever sent one.
-2. Write the new cluster version into the state.
-3. Write `META` in the new format. Earlier releases refuse it.
+1. Drop the applied entries from the log, so that they are never sent to a peer.
+2. Write the new cluster version to the state.
+3. Write `META` in the new format, which earlier releases reject.
 
-Nodes need not have stopped at the same entry. Example: n1 and n2 have applied entry 100, and n3 only has entry 98. Each
-upgrades its own state. n3 cannot win an election, and the leader no longer has entry 99, so n3 gets a snapshot.
+Nodes need not have stopped at the same entry. Suppose n1 and n2 have applied entry 100, and n3 only has entry 98. Each
+upgrades its own state. n3 cannot win an election, and the leader no longer has entry 99, so n3 receives a snapshot.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from kvstore.system.env import Files
 
 
 def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, meta: Meta) -> None:
-    """Bring a directory with this `meta` to the current format, unless it has that format already.
+    """Upgrade the directory to the current format, if necessary.
 
-    Raises OSError and `StartupError`: `data_format_older` for an unapplied request, or the error of a damaged file.
+    Raises OSError, or `StartupError` for a damaged file or an unapplied request (`data_format_older`).
     """
     if meta.format == DATA_FORMAT:
         return
@@ -43,7 +43,7 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     index, term = _applied(open_storage, state_path) if state_path else (0, 0)
     log = Wal.open(files, log_path, node_id="", read_only=True)
     log.check_no_gap(index)
-    # A log that lacks the state's last entry is from before a snapshot, and its entries no longer count.
+    # A log that lacks the state's last entry predates a snapshot, so its entries are obsolete.
     is_continued = not index or log.term_at(index) == term
     unapplied = [entry for entry in log.entries if entry[1] > index] if is_continued else []
     if any(payload[0] == EntryKind.DATA for payload, _, _ in unapplied):
@@ -66,7 +66,7 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
 
 
 def _applied(open_storage: OpenStorage, path: str) -> tuple[int, int]:
-    """Return the index and the term of the last entry that a state has applied, or zeroes. Writes nothing."""
+    """Return the index and term of the last applied entry, or (0, 0). Opens the state read-only."""
     with closing(open_storage(path, True)) as storage:
         encoded = storage.get(layout.M_POSITION)
     if encoded is None:
@@ -81,10 +81,10 @@ def _applied(open_storage: OpenStorage, path: str) -> tuple[int, int]:
 def _not_stopped_cleanly(path: str, applied_index: int, last_index: int) -> StartupError:
     return StartupError(
         f"{path} is from an earlier release and was not stopped cleanly: its log ends at entry {last_index}, and its "
-        f"state at entry {applied_index}. This program cannot replay those entries; nothing was changed. Start the "
+        f"state at entry {applied_index}. This version cannot replay those entries; nothing was changed. Start the "
         "earlier release again on all nodes that are not upgraded yet, and stop all clients. Wait until `kvstore "
-        "status` shows the same applied entry on these nodes, send SIGTERM to all of them at the same moment, and "
-        "start this program again. If a majority is upgraded already, remove this node with `kvstore leave` instead, "
-        "and join it with an empty directory. Or restore a backup",
+        "status` shows the same applied entry on those nodes, send SIGTERM to all of them simultaneously, and start "
+        "this version again. If a majority is already upgraded, remove this node with `kvstore leave` instead, and "
+        "join it with an empty directory. Alternatively, restore a backup",
         code="data_format_older",
     )

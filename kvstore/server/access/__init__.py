@@ -1,4 +1,1 @@
-"""Authenticates clients (`authentication.py`), and creates admin keys for an operator (`admin_keys.py`).
-
-`state/access` decides what a client may do.
-"""
+"""Client authentication and the creation of admin keys. Authorisation is in `state/access`."""

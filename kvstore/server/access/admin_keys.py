@@ -1,10 +1,9 @@
-"""Admin keys that no admin has created: the first one of a new cluster, and a new one for an operator who has lost all
-others.
+"""Creates a new cluster's first admin key, and rescue keys for operators who have lost theirs.
 
-A person who may write into the data directory of a node can change all its data. So a file there is enough to get an
-admin key. `kvstore access rescue` writes it, and the leader looks for it once a second. The file has only the hash of
-the secret. The leader removes it after use, and ignores it after `ORDER_VALID_MS`. Otherwise a forgotten file could
-bring a key back that somebody has removed.
+Anyone with write access to a node's data directory can already change all its data, so a file there is sufficient
+authorisation. `kvstore access rescue` writes the file, which contains only the hash of the secret, and the leader polls
+for it once a second. The file is deleted after use and expires after `RESCUE_VALID_MS`, so that a forgotten file cannot
+recreate a key that has since been removed.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _FILE = "admin-key.json"
 
 
 class _Order(Struct, frozen=True):
-    """The content of the file. `made_ms` is in milliseconds since 1970, by the clock of this machine."""
+    """The contents of the rescue file. `made_ms` is a Unix time in milliseconds, from the local clock."""
 
     name: str
     sha256: str
@@ -34,15 +33,15 @@ class _Order(Struct, frozen=True):
 
 
 def order(files: Files, data_dir: str, name: str, sha256: bytes, made_ms: int) -> None:
-    """Ask the node of this data directory for a new admin key. Raises OSError."""
+    """Ask the node that uses `data_dir` to create an admin key. Raises OSError."""
     files.replace(f"{data_dir}/{_FILE}", msgspec.json.encode(_Order(name, sha256.hex(), made_ms)))
 
 
 class AdminKeys:
-    """Says which admin key the leader has to create now."""
+    """Determines whether the leader needs to create an admin key."""
 
     def __init__(self, files: Files, clock: Clock, log: Log, data_dir: str, first: SetAccess | None) -> None:
-        """`first` creates the first access key, or is None if the cluster begins without any."""
+        """`first_key` is the request that creates the first access key, or None for a cluster without keys."""
         self._files = files
         self._clock = clock
         self._log = log
@@ -50,7 +49,7 @@ class AdminKeys:
         self._first = first
 
     def wanted(self, access: Access) -> SetAccess | None:
-        """Return the request that creates the key, or None."""
+        """Return the request that creates an admin key, or None if no key is needed."""
         if access.is_open:
             return self._first
         try:
@@ -65,8 +64,8 @@ class AdminKeys:
             return wanted
         except (OSError, ValueError, Refused) as error:
             if lacked_by(error):
-                return None  # the file is sound: check again when the shortage is over
+                return None  # keep the file, and retry once resources are available
             self._log.warning("admin_key_not_created", path=self._path, message=str(error))
             with suppress(OSError):
-                self._files.remove(self._path)  # otherwise there would be a warning each second
+                self._files.remove(self._path)  # avoid repeating the warning every second
             return None

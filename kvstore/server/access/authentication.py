@@ -1,12 +1,12 @@
-"""Authenticates a client: finds out which access key its connection has.
+"""Authenticates clients by mapping each connection to an access key.
 
-A client proves an access key by its secret, in the first frame of its connection (`Hello`), or by a certificate with
-the name of the key. From then on, the connection has a number, its *actor*. The state authorizes every request by that
-number (`state/access/keys.py`). So nothing here decides what a client may do.
+A client presents either the key's secret, in its `Hello` frame, or a certificate issued in the key's name. The
+connection is then assigned a number, the *actor*, which the state machine uses to authorise every request
+(`state/access/keys.py`).
 
-If this node does not know the key or the secret, it may only lag. So it first waits until it has applied everything
-that was acknowledged before, and checks again. A key therefore works on every node as soon as `kvstore access add` has
-returned. A refusal comes late, so that a client that guesses, or tries again without a pause, costs little.
+An unknown key or secret may only mean that this node is lagging, so the node catches up with the leader and checks
+again. As a result, a key works on every node as soon as `kvstore access add` returns. Rejections are delayed to slow
+down clients that guess secrets or retry without backoff.
 """
 
 from __future__ import annotations
@@ -21,26 +21,24 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 
-# Shorter than a client waits for the response to its handshake.
+# Must be shorter than the client's handshake timeout.
 REFUSED_AFTER_S = 0.25
 
 Admitted = Callable[[KvError | None], None]
 
 
 class Authenticator:
-    """Each node has one."""
-
     def __init__(self, env: Environment, raft: RaftNode, machine: Callable[[], Machine], *, needs_key: bool) -> None:
-        """With `needs_key`, nobody is admitted before the cluster has its first access key."""
+        """With `needs_key`, clients are rejected until the cluster's first access key exists."""
         self._env = env
         self._raft = raft
         self._machine = machine
         self._needs_key = needs_key
 
     def admit(self, hello: codec.Hello, connection: ClientConnection, done: Admitted) -> None:
-        """Call `done(None)` when the client may use the connection, otherwise `done(error)`: at once, or later."""
+        """Authenticate the client and call `done`, possibly later, with None on success or with the error."""
         if self._needs_key and self._machine().access.is_open and connection.actor != NODE:
-            done(Unavailable("this cluster is about to get its first access key; try again in a moment"))
+            done(Unavailable("this cluster is still creating its first access key; try again in a moment"))
             return
         if self._prove(hello, connection):
             done(None)
@@ -58,8 +56,8 @@ class Authenticator:
         self._raft.read_index(caught_up)
 
     def _prove(self, hello: codec.Hello, connection: ClientConnection) -> bool:
-        """Give the connection its actor. Return False if the client has not proved who it is."""
-        access, actor = self._machine().access, connection.actor  # the program of an embedded store is `NODE` already
+        """Set the connection's actor from its credentials. Return False if they are missing or invalid."""
+        access, actor = self._machine().access, connection.actor  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
             proved = access.prove(hello.name, hello.secret)
             if proved is None:
@@ -74,19 +72,19 @@ class Authenticator:
 
     def _why_refused(self, hello: codec.Hello, certified_name: str) -> Refused:
         if not (hello.name or hello.secret):
-            why = "this cluster serves only clients with an access key"
+            why = "this cluster requires an access key"
             if certified_name:
                 why += (
-                    f", and none has the name of your certificate, {certified_name!r}: an admin makes one with "
-                    f"`kvstore access add {certified_name} --certificate` and the rights that it needs"
+                    f", and no key matches the name in your certificate, {certified_name!r}: ask an admin to run "
+                    f"`kvstore access add {certified_name} --certificate` with the permissions that you need"
                 )
             else:
-                why += ": its name and secret belong into the URL, as in kvstore://NAME:SECRET@host:port"
+                why += ": put its name and secret in the URL, as in kvstore://NAME:SECRET@host:port"
         elif self._machine().access.is_open:
             why = (
-                f"this cluster has no access keys, so it does not know {hello.name!r}. If yours had some, this is "
-                "another cluster, or a new and empty one: check the endpoints and the disks of the nodes. Otherwise "
-                "use its URL without a key"
+                f"this cluster has no access keys, so {hello.name!r} is unknown. If your cluster does use keys, you "
+                "have reached a different or newly created one: check the endpoints and the nodes' disks. Otherwise, "
+                "remove the key from the URL"
             )
         else:
             why = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
@@ -94,5 +92,5 @@ class Authenticator:
 
 
 def key_revoked() -> Refused:
-    """Return the error that closes the connection of a client whose access key is revoked."""
-    return Refused("the access key of this connection is revoked, or one is needed now", code="unauthenticated")
+    """Return the error for a client whose access has been revoked."""
+    return Refused("this connection's access key was revoked, or a key is now required", code="unauthenticated")

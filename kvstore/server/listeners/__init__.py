@@ -1,3 +1,1 @@
-"""The client listener. Begin with `native.py`; `relay.py` forwards requests to the leader, and `throttle.py` limits the
-request rate of a connection.
-"""
+"""The client listener (`native.py`), request forwarding (`relay.py`) and per-connection rate limits (`throttle.py`)."""

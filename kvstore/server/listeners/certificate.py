@@ -1,4 +1,4 @@
-"""The certificate of a node: loaded at its start, reloaded after a renewal, and monitored for expiry."""
+"""Loads a node's certificate, reloads it after renewal, and monitors its expiry."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, has_host, node_contexts
 from kvstore.system.tls.transport import Tls
 
-# A month is enough to notice the warning, and to renew the certificates of a whole cluster without haste.
+# A month leaves enough time to notice the warning and renew the certificates of a whole cluster.
 WARN_S = 30 * 86400
 _DAY_S = 86400
 
 
 class NodeCertificate:
-    """Holds the TLS contexts of a node, and warns once a day when the certificate has less than `WARN_S` left."""
+    """Holds a node's TLS contexts, and warns daily once the certificate expires within `WARN_S`."""
 
     def __init__(self, name: str, files: CertificateFiles, env: Environment, log: Log, *, accepts_plain: bool) -> None:
         """Raises `StartupError` if the files cannot be used."""
@@ -32,7 +32,7 @@ class NodeCertificate:
         self._daily = Countdown(env.scheduler.call_later)
 
     def start(self, client_address: str) -> None:
-        """Begin to watch the certificate. Clients are told to dial `client_address`, so it must be in there."""
+        """Start monitoring the certificate, and warn if it does not cover the advertised `client_address`."""
         self._look()
         host = split_address(client_address, port_min=0)[0] if client_address else ""
         if host and not has_host(self.tls.contexts.get(), self._files, host):
@@ -40,7 +40,8 @@ class NodeCertificate:
                 "certificate_lacks_address",
                 file=self._files.certificate,
                 address=host,
-                message=f"clients that dial {host} refuse this node: make a new certificate, with --address {host}",
+                message=f"clients that connect to {host} will reject this certificate: reissue it with --address "
+                f"{host}",
             )
 
     def stop(self) -> None:
@@ -48,7 +49,7 @@ class NodeCertificate:
 
     @property
     def left_s(self) -> float:
-        """The seconds until the certificate, or a CA above it, expires. Negative afterwards."""
+        """Seconds until the certificate or a CA in its chain expires. Negative once expired."""
         return self.tls.contexts.get().valid_until_s - self._env.clock.wall_ms() / 1000
 
     def _look(self) -> None:
@@ -56,17 +57,19 @@ class NodeCertificate:
         self._daily.start(left_s + 1 if 0 < left_s < _DAY_S else _DAY_S, self._look)
         early_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
         renew = (
-            "`kvstore certs show` says whether the certificate or a CA above it expires first. Make a new one, and "
-            "put it in the same place; a restart is not needed"
+            "run `kvstore certs show` to see whether the certificate or one of its CAs expires first, then replace "
+            "that file; no restart is needed"
         )
         if early_s > 0:
             self._log.error(
                 "certificate_not_valid_yet",
                 file=self._files.certificate,
-                message="others will refuse this node: see that the clock of this machine is right",
+                message="peers and clients will reject this node: check this machine's clock",
             )
         elif left_s <= 0:
-            self._log.error("certificate_expired", file=self._files.certificate, message=f"others refuse it: {renew}")
+            self._log.error(
+                "certificate_expired", file=self._files.certificate, message=f"peers and clients reject it: {renew}"
+            )
         elif left_s < WARN_S:
             self._log.warning(
                 "certificate_expires", file=self._files.certificate, days=int(left_s // _DAY_S), message=renew
@@ -74,5 +77,5 @@ class NodeCertificate:
 
     def _not_renewed(self, error: KvError) -> None:
         self._log.error(
-            "certificate_not_renewed", code=error.code, message=f"{error.message}. Until then, the old one is used"
+            "certificate_not_renewed", code=error.code, message=f"{error.message}. The old certificate remains in use"
         )

@@ -1,28 +1,27 @@
-"""The native listener: clients send pipelined msgpack frames over TCP, and get the responses in any order.
+"""The native listener. Clients send pipelined msgpack frames over TCP and receive responses in any order.
 
-Rules
-- The first frame is `Hello`. A client of another protocol version or cluster, or without a valid access key, is told
-  so, and its connection is closed. The same happens later if its access key is revoked.
-- A malformed frame closes its connection, after a `Failure` with id 0 that says why. It is counted by its code, and
-  logged now and then. Other connections are not affected.
-- All responses for a connection in one loop iteration are a single write to its socket.
-- Every buffer is bounded, by backpressure: a connection is not read while it has `IN_FLIGHT_MAX` requests or
-  `IN_FLIGHT_BYTES_MAX` in flight, while its responses pile up, or while the node is overloaded. It is closed if it
-  leaves `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
-- The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, an
-  old connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
-- Each access key has a fair share of the connections, and of the memory for their buffers (`kvstore/shares.py`). A
-  connection is refused if its key has too many. It is closed if its buffers grow beyond that share.
-- With a rate limit, requests beyond the rate are read and queued here (`Throttle`), so that keep-alives can overtake
-  them, and the client always hears something. A request that has waited too long is refused (`overloaded`).
-- One read from a socket may have thousands of frames. After `_ITERATION_US` of work, the rest waits for the next loop
-  iteration. Waiting connections are served round robin.
-- The time for a connection's frames is charged to its access key. If the key is over its fair share of time, its
-  connections are read only a little: enough for keep-alives (`TimeShares`).
-- There is no task and no future for each request.
+- The first frame must be `Hello`. A client with the wrong protocol version, cluster or credentials receives an error
+  and is disconnected, as is one whose access key is revoked later.
+- A malformed frame closes its connection after a `Failure` with id 0. These errors are counted by code and logged at a
+  limited rate.
+- All responses to a connection in one loop iteration are coalesced into a single socket write.
+- Backpressure bounds every buffer. Reading pauses while a connection is at `IN_FLIGHT_MAX` or `IN_FLIGHT_BYTES_MAX`,
+  while its responses pile up, or while the node is overloaded. A client that leaves `UNREAD_BYTES_MAX` unread, or stops
+  reading for `STUCK_S`, is disconnected.
+- The number of connections is capped to leave file descriptors for the log and peers. At the limit, a new connection
+  evicts an old unauthenticated one, or is rejected if there is none.
+- Each access key gets a fair share of connections and buffer memory (`kvstore/shares.py`). Connections beyond that
+  share are rejected or closed.
+- Requests that exceed the rate limit are still read, and are queued (`Throttle`) so that keep-alives can overtake them.
+  Those that wait too long fail with `overloaded`.
+- One socket read may contain thousands of frames. After `_ITERATION_US` of work, the rest are deferred to the next loop
+  iteration, which serves connections round robin.
+- Processing time is charged to the connection's access key. While the key exceeds its fair share, its connections are
+  read just enough for keep-alives (`TimeShares`).
+- No task or future is created per request.
 
-The listener decodes, encodes and counts. The node decides what a request means, and who the client is (`Handler`). If
-the node has certificates, connections use TLS (`system/tls/transport.py`).
+The listener only decodes, encodes and counts; the node (`Handler`) authenticates clients and executes requests.
+Connections use TLS if the node has certificates (`system/tls/transport.py`).
 """
 
 from __future__ import annotations
@@ -47,46 +46,46 @@ from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.transport import oldest_of_busiest_host
 from kvstore.system.tls.x509 import Certificate
 
-# An idle connection takes about 50 KiB. There are fewer if the process may open fewer files (`descriptors.py`).
+# An idle connection uses about 50 KiB. The open file limit may lower this cap (`descriptors.py`).
 CONNECTIONS_MAX = 10_000
-# Half of a full log entry. So a single client can keep the log busy, but cannot fill the batcher.
+# Enough for a single client to keep the log busy, but not to fill the batcher.
 IN_FLIGHT_MAX = 4_096
 IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
-# With this many unread bytes, a connection is congested, and its reads wait.
+# A connection with this many unread bytes is congested, and its read requests are postponed.
 CONGESTED_BYTES = 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
-# The buffers of all clients without an admin key. One key can keep some hundred connections fully busy.
+# Total buffer memory for non-admin clients. One key can keep a few hundred connections fully busy.
 BUFFERS_BYTES_MAX = 1024 * 1024 * 1024
 STUCK_S = 30.0
 HELLO_S = 10.0
-# A name, a secret and the id of a cluster need far less. With the limit of other frames, strangers could make the node
-# keep 2 MiB for each connection.
+# Ample for a name, secret and cluster id. With the normal frame limit, unauthenticated clients could tie up 2 MiB per
+# connection.
 _HELLO_BYTES_MAX = 4 * 1024
-# TLS handshakes have room for as many connections as are missing at the limit. This many are always allowed.
+# TLS handshakes may use any free connection slots, but this many are always allowed.
 _HANDSHAKES_MIN = 16
-# At the limit, one of this many oldest connections without a Hello makes room. So a flood mostly pushes out its own.
+# The number of oldest unauthenticated connections to consider for eviction. A flooding host mostly evicts its own.
 _CANDIDATES = 64
 _SWEEP_S = 1.0
-# How long a listener that closes waits until its clients have read their last responses.
+# How long a closing listener waits for clients to read their last responses.
 _LINGER_S = 1.0
-# The work of all connections in one loop iteration, before other sockets and timers are served. A frame counts as the
-# most costly one of its size: a request for the status, or a request of nothing but the smallest parts.
+# The work budget that all connections share per loop iteration. Each frame is charged the worst case for its size: a
+# status request, or a request that consists of many tiny operations.
 _ITERATION_US = 30_000
 _FRAME_US, _FRAME_BYTES_PER_US = 25, 16
 _MALFORMED = "malformed_frame"
-# How many late requests are refused at once. This takes a millisecond or two.
+# The number of timed-out requests to reject per pass, which takes 1 to 2 ms.
 _LATE_AT_ONCE = 256
 _NEEDS_TLS = codec.encode_frame(
     codec.Failure(
         0,
         "tls_required",
-        "this node only accepts connections with TLS: pass its CA, as in kvstore://host:port?ca=ca.pem",
+        "this node only accepts TLS connections: pass its CA, as in kvstore://host:port?ca=ca.pem",
     )
 )
 
 
 class Handler(Protocol):
-    """The node, as a listener sees it."""
+    """The part of the node that the listener uses."""
 
     time: TimeShares
 
@@ -100,12 +99,12 @@ class Handler(Protocol):
 
 
 class NativeStats(Struct, frozen=True):
-    """Counts since the start.
+    """Listener statistics since startup.
 
-    - `junk`: closed connections, by the code of their error.
-    - `responses`: requests by kind and outcome, which is ok, refused, or the code of a failure.
-    - `plain`: how many of the open connections do not use TLS.
-    - `throttled`: how often a connection began to send more than its rate.
+    - `junk`: connections closed for invalid input, by error code.
+    - `responses`: requests by kind and outcome ("ok", "refused" or a failure code).
+    - `plain`: open connections that do not use TLS.
+    - `throttled`: the number of times a connection hit the rate limit.
     """
 
     connections: int
@@ -120,10 +119,10 @@ class NativeStats(Struct, frozen=True):
 
 
 class NativeListener:
-    """Listens for clients, and keeps their connections. Each node has one."""
+    """Accepts and manages client connections."""
 
     def __init__(self, env: Environment, handler: Handler, log: Log, rate: int = 0) -> None:
-        """`rate` is how many requests a second each connection may send (0: any number)."""
+        """`rate` is the limit per connection in requests per second, or 0 for no limit."""
         self.rate = rate
         self.handle = handler.handle
         self.time, self.account = handler.time, handler.account
@@ -133,12 +132,12 @@ class NativeListener:
         self._limited_log = RateLimitedLog(log, env.clock)
         self._socket: Listener | None = None
         self._connections: dict[_Connection, None] = {}  # oldest first
-        self._strangers: dict[_Connection, None] = {}  # connections that have not sent a Hello, oldest first
-        self._places = Usage()  # the connections that have sent it
+        self._strangers: dict[_Connection, None] = {}  # oldest first
+        self._places = Usage()  # authenticated connections, by access key
         self.buffers = Usage()
         self._sweeping = Countdown(env.scheduler.call_later)
         self.left_us = _ITERATION_US
-        self.waiting: dict[_Connection, None] = {}  # connections that have work for a later loop iteration, in order
+        self.waiting: dict[_Connection, None] = {}  # connections with deferred work, in FIFO order
         self._backpressure = False
         self._closing = False
         self._on_empty: Callable[[], None] | None = None
@@ -183,18 +182,18 @@ class NativeListener:
         )
 
     def set_backpressure(self, is_on: bool) -> None:
-        """Stop reading while the node is under pressure, and go on afterwards."""
+        """Pause or resume reading on all connections."""
         self._backpressure = is_on
         for connection in tuple(self._connections):
             connection.update_reading()
 
     def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        """Close the connections of all clients that are not known any more."""
+        """Close every connection whose actor fails `is_known`."""
         for connection in tuple(self._connections):
             connection.dismiss(is_known, error)
 
     def stop_accepting(self) -> None:
-        """Take no new connections, and read nothing more. Responses still go out."""
+        """Stop accepting connections and reading requests. Responses are still sent."""
         self._closing = True
         if self._socket is not None:
             self._socket.close()
@@ -203,7 +202,7 @@ class NativeListener:
             connection.give_up_waiting(shutting_down())
 
     def close(self, on_empty: Callable[[], None]) -> None:
-        """Close every connection when it has read its responses, or after a second. Then call `on_empty()`."""
+        """Close each connection once its responses are sent, or after `_LINGER_S`, then call `on_empty()`."""
         self._closing = True
         self._sweeping.stop()
         self._on_empty = on_empty
@@ -212,7 +211,7 @@ class NativeListener:
         self._env.scheduler.call_later(_LINGER_S, self._abort_all)
         self._check_empty()
 
-    # --- for the connections ------------------------------------------------------------------------------------------
+    # --- called by connections ----------------------------------------------------------------------------------------
 
     @property
     def reads_nothing(self) -> bool:
@@ -225,7 +224,7 @@ class NativeListener:
         return self._env.scheduler.call_later(delay_s, callback)
 
     def spend(self, cost_us: int) -> None:
-        """Count work of a connection. When `left_us` is used up, all connections wait for the next loop iteration."""
+        """Charge work to the budget. Once it is exhausted, all connections wait for the next loop iteration."""
         left_us = self.left_us
         self.left_us = left_us - cost_us
         if 0 < left_us <= cost_us:
@@ -247,7 +246,7 @@ class NativeListener:
         self._limited_log.warning("slow_connection_closed", "slow", peer=peer, why=why)
 
     def opened(self, connection: _Connection) -> Unavailable | None:
-        """Add a connection. If there is no room for it, return the reason; it then stays only until it is closed."""
+        """Register a new connection. Return an error if it is rejected, in which case the caller must close it."""
         self._connections[connection] = None
         if self._closing:
             return shutting_down()
@@ -255,7 +254,9 @@ class NativeListener:
         if len(self._connections) > most:
             self.refused_full += 1
             if not self._strangers:
-                return Unavailable(f"{most} connections are open here; use another node", code="overloaded")
+                return Unavailable(
+                    f"this node is at its limit of {most} connections; use another node", code="overloaded"
+                )
             oldest = oldest_of_busiest_host({one: one.peer for one in islice(self._strangers, _CANDIDATES)})
             self.lost(oldest)
             oldest.abort()
@@ -264,7 +265,7 @@ class NativeListener:
         return None
 
     def greeted(self, connection: _Connection) -> bool:
-        """Give a connection a place in the fair share of its access key. Returns False if there is none."""
+        """Count an authenticated connection towards its access key's fair share. Return False if no slot is free."""
         caller = self._handler.caller(connection)
         if connection not in self._strangers or not self._places.allows(self._most, caller):
             self.refused_full += connection in self._strangers
@@ -275,7 +276,7 @@ class NativeListener:
         return True
 
     def lost(self, connection: _Connection) -> None:
-        """Remove a connection that is gone or about to be. May be called twice."""
+        """Unregister a closed or closing connection. Idempotent."""
         self._strangers.pop(connection, None)
         if connection in self._connections:
             del self._connections[connection]
@@ -284,7 +285,7 @@ class NativeListener:
             self._handler.gone(connection)
         self._check_empty()
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _accept(self) -> asyncio.Protocol:
         return _Connection(self)
@@ -297,7 +298,7 @@ class NativeListener:
         return max(_HANDSHAKES_MIN, self._most - len(self._connections))
 
     def _sweep(self) -> None:
-        """Check the deadlines of all connections, with a single timer."""
+        """Check the deadlines of all connections, which avoids a timer per connection."""
         self._sweeping.start(_SWEEP_S, self._sweep)
         now = self.now()
         for connection in tuple(self._connections):
@@ -314,7 +315,7 @@ class NativeListener:
 
 
 class _Connection(asyncio.Protocol):
-    """The connection of one client. The node uses it as a `ClientConnection`."""
+    """A client connection. Implements `ClientConnection`."""
 
     __slots__ = (
         "_account",
@@ -368,12 +369,12 @@ class _Connection(asyncio.Protocol):
         self._postponed: deque[Callable[[], object]] = deque()
         self._progress_at = listener.now()
         self._throttle = Throttle(listener.rate, self._progress_at) if listener.rate else None
-        self._throttle_timer: Timer | None = None  # set while the rate limit holds requests back
+        self._throttle_timer: Timer | None = None  # set while requests are queued by the rate limit
         self.actor = NOBODY
-        self.caller: int | None = None  # whose fair share it uses, once it has a place
+        self.caller: int | None = None  # the fair share that it counts towards, once authenticated
         self._held_bytes = 0
-        self._account = ADMINS  # who is charged for its time. Before the Hello, nobody is
-        self._is_held = False  # true while it waits, because its key has used too much time
+        self._account = ADMINS  # the account charged for its time; no key is charged before Hello
+        self._is_held = False  # paused because its access key has used too much time
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -421,7 +422,7 @@ class _Connection(asyncio.Protocol):
                 if listener.left_us <= 0:
                     self._wait_for_loop()
                     break
-                if time.waiting and self._waits_for_time():  # the Hello may have named a key that waits
+                if time.waiting and self._waits_for_time():  # Hello may have identified a throttled key
                     break
         except Refused as error:
             self._refuse(error)
@@ -433,12 +434,12 @@ class _Connection(asyncio.Protocol):
             self.update_reading()
 
     def _wait_for_loop(self) -> None:
-        """Leave further frames in the reader, and read no more, until the listener calls `go_on`."""
+        """Stop reading and processing frames until the listener calls `resume`."""
         self._listener.waiting[self] = None
         self.update_reading()
 
     def _waits_for_time(self) -> bool:
-        """Return True if the key of this connection has to wait. Then read no more, until `go_on` is called."""
+        """If the access key is over its time share, stop reading until `resume` is called, and return True."""
         if not self._listener.time.must_wait_to_receive(self._account, self.go_on):
             return False
         self._is_held = True
@@ -446,7 +447,7 @@ class _Connection(asyncio.Protocol):
         return True
 
     def go_on(self) -> None:
-        """Do the work for which there was no time."""
+        """Continue with deferred work."""
         self._is_held = False
         self._run_postponed()
         self.data_received(b"")
@@ -469,7 +470,7 @@ class _Connection(asyncio.Protocol):
         return self._send_paused or self._out_bytes > CONGESTED_BYTES
 
     def postpone(self, work: Callable[[], object]) -> None:
-        # The requests in flight bound this list. `resume_writing` or the next flush runs the work.
+        # This queue is bounded by the in-flight limit, and is drained by `resume_writing` or the next flush.
         if self._transport is not None:
             self._postponed.append(work)
 
@@ -492,21 +493,23 @@ class _Connection(asyncio.Protocol):
     # --- requests and responses ---------------------------------------------------------------------------------------
 
     def _receive(self, body: bytes) -> bool:
-        """Take one frame. Returns False if the connection ends with it. Raises `Refused` for a wrong frame."""
+        """Handle one frame. Return False if it closed the connection, and raise `Refused` if it is invalid."""
         frame = codec.decode_client_frame(body)
         listener = self._listener
         listener.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
         if not self._greeted:
             if not isinstance(frame, codec.Hello):
-                raise Refused("the first frame must be Hello, and the next one must wait for Welcome", code=_MALFORMED)
+                raise Refused(
+                    "the first frame must be Hello, and further frames must wait for Welcome", code=_MALFORMED
+                )
             if self._has_said_hello:
-                raise Refused("Hello came twice", code=_MALFORMED)
+                raise Refused("duplicate Hello message", code=_MALFORMED)
             self._has_said_hello = True
             listener.handle(frame, self._welcome, self)
-            self.update_reading()  # not yet: the client may send a keep-alive before the node knows who it is
+            self.update_reading()  # pause until authenticated, because the client may send an early keep-alive
             return not self._closing
         if isinstance(frame, codec.Hello):
-            raise Refused("Hello came twice", code=_MALFORMED)
+            raise Refused("duplicate Hello message", code=_MALFORMED)
         if frame.id <= 0:
             raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED)
         listener.requests += 1
@@ -517,7 +520,7 @@ class _Connection(asyncio.Protocol):
         self._in_flight += 1
         if size > _SMALL_BYTES:
             if frame.id in self._sizes:
-                raise Refused(f"request id {frame.id} is in flight already", code=_MALFORMED)
+                raise Refused(f"request id {frame.id} is already in flight", code=_MALFORMED)
             self._sizes[frame.id] = size
             self._in_flight_bytes += size
         kind = type(frame)
@@ -536,7 +539,7 @@ class _Connection(asyncio.Protocol):
             error = error_for(response.code, response.message)
             if isinstance(error, Refused):
                 self._refuse(error)
-            else:  # this node is starting or stopping, and the client has sent nothing wrong
+            else:  # not the client's fault: the node is starting or stopping
                 self._fail(error.code, error.message)
             return
         if not self._listener.greeted(self):
@@ -549,7 +552,6 @@ class _Connection(asyncio.Protocol):
         self.update_reading()
 
     def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        """Close the connection if its client is not known any more."""
         if self._greeted and not self._closing and not is_known(self.actor):
             self._refuse(error)
 
@@ -566,7 +568,7 @@ class _Connection(asyncio.Protocol):
         self._respond("other", response)
 
     def _respond(self, kind: str, response: codec.ServerFrame) -> None:
-        """Count the response to a request, and send it."""
+        """Record a response in the statistics and send it."""
         if type(response) is codec.Answer:
             outcome = "refused" if codec.is_refusal(response.result) else "ok"
         else:
@@ -588,7 +590,7 @@ class _Connection(asyncio.Protocol):
             self._listener.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Write all that was sent in this loop iteration."""
+        """Write the frames buffered during this loop iteration."""
         self._flush_due = False
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -612,10 +614,10 @@ class _Connection(asyncio.Protocol):
         if not self._reading:
             self.update_reading()
 
-    # --- the rate limit -----------------------------------------------------------------------------------------------
+    # --- rate limiting ------------------------------------------------------------------------------------------------
 
     def _line_up(self, throttle: Throttle, data: bytes) -> None:
-        """Queue requests behind the rate limit. The first frame, and wrong ones, do not wait."""
+        """Queue requests behind the rate limit. Hello and invalid frames are handled immediately."""
         now = self._listener.now()
         try:
             for body in self._reader.feed(data):
@@ -639,7 +641,7 @@ class _Connection(asyncio.Protocol):
             self.update_reading()
 
     def _serve_throttled(self) -> None:
-        """Handle the requests that the rate limit allows, refuse the late ones, and come back for the rest."""
+        """Serve the requests that the rate limit allows, reject those that timed out, and reschedule the rest."""
         listener, throttle = self._listener, self._throttle
         self._throttle_timer = None
         if throttle is None or self._closing:
@@ -652,7 +654,7 @@ class _Connection(asyncio.Protocol):
                 if (body := throttle.late(now)) is None:
                     break
                 message = (
-                    f"waited {HOLD_S:g} s for the rate limit; a connection has {listener.rate} requests a second here"
+                    f"waited {HOLD_S:g} s for the rate limit of {listener.rate} requests per second per connection"
                 )
                 self._give_up(body, Unavailable(message, code="overloaded"))
         except Refused as error:
@@ -665,7 +667,7 @@ class _Connection(asyncio.Protocol):
         self.update_reading()
 
     def give_up_waiting(self, error: Unavailable) -> None:
-        """Refuse all requests that the rate limit still holds back."""
+        """Reject all requests that are still queued by the rate limit."""
         if self._throttle is not None and not self._closing:
             for body in self._throttle.leave():
                 self._give_up(body, error)
@@ -673,7 +675,7 @@ class _Connection(asyncio.Protocol):
     def _give_up(self, body: bytes, error: Unavailable) -> None:
         frame = codec.decode_client_frame(body)
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
-            self._receive(body)  # these have no response, so they cannot be refused, and the watch needs them
+            self._receive(body)  # these have no response to carry an error, and the watch depends on them
             return
         kind = {codec.Write: "write", codec.Read: "read", codec.Relayed: "relayed"}.get(type(frame), "other")
         self._listener.responses[kind, error.code] += 1
@@ -681,7 +683,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def _has_room(self) -> bool:
-        """True if this connection may have one more request in flight."""
+        """Whether this connection can accept another request."""
         return not (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
@@ -694,7 +696,7 @@ class _Connection(asyncio.Protocol):
     # --- reading, deadlines, closing ----------------------------------------------------------------------------------
 
     def update_reading(self) -> None:
-        """Read from the socket if there is room, otherwise pause."""
+        """Pause or resume reading from the socket, depending on available capacity."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -703,7 +705,7 @@ class _Connection(asyncio.Protocol):
         if wanted and not self._reading:
             self._reading = True
             transport.resume_reading()
-            if self._throttle_timer is not None:  # requests that waited for room go on as well
+            if self._throttle_timer is not None:  # resume the queued requests too
                 self._throttle_timer.cancel()
                 self._throttle_timer = self._listener.later(0.0, self._serve_throttled)
         elif not wanted and self._reading:
@@ -711,8 +713,7 @@ class _Connection(asyncio.Protocol):
             transport.pause_reading()
 
     def _count_buffers(self) -> None:
-        """Note how much memory the connection holds. Close it if that has grown beyond the fair share of its access
-        key."""
+        """Update the connection's memory usage, and close it if its access key now exceeds its fair share."""
         if self.caller is None or self.caller == ADMINS:
             return
         held = 0
@@ -723,9 +724,7 @@ class _Connection(asyncio.Protocol):
         more, self._held_bytes = held - self._held_bytes, held
         buffers = self._listener.buffers
         if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
-            self._listener.closed_for_slowness(
-                self.peer, "its access key has used its fair share of the memory for buffers"
-            )
+            self._listener.closed_for_slowness(self.peer, "its access key has exceeded its fair share of buffer memory")
             self._closing = True
             self._listener.call_soon(self.abort)
         buffers.add(self.caller, more)
@@ -737,7 +736,7 @@ class _Connection(asyncio.Protocol):
             return
         unread = transport.get_write_buffer_size()
         if self._closing:
-            if unread >= self._unread_bytes:  # since the last check it has read nothing, or there was nothing to read
+            if unread >= self._unread_bytes:  # no progress since the last check, or nothing left to send
                 transport.abort()
         elif self._greeted and (unread < self._unread_bytes or not self._send_paused):
             self._progress_at = now
@@ -745,12 +744,12 @@ class _Connection(asyncio.Protocol):
         if self._closing:
             return
         if self._send_paused and now - self._progress_at > STUCK_S:
-            self._close_slow(f"read nothing for {STUCK_S:g} s with {unread} bytes waiting for it")
+            self._close_slow(f"read nothing for {STUCK_S:g} s with {unread} bytes pending")
         elif not self._greeted and now - self._progress_at > HELLO_S:
             self._refuse(Refused(f"no Hello within {HELLO_S:g} s", code=_MALFORMED))
 
     def finish(self) -> None:
-        """Close the connection when the client has read its last responses."""
+        """Close the connection after sending the buffered responses."""
         self._closing = True
         if not self._flush_due:
             self._flush_due = True
@@ -761,7 +760,7 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def _refuse(self, error: Refused) -> None:
-        """Tell the client what was wrong with its frame, and close the connection."""
+        """Log the error, report it to the client and close the connection."""
         self._listener.closed_for_junk(self.peer, error)
         self._fail(error.code, error.message)
 
@@ -775,5 +774,5 @@ class _Connection(asyncio.Protocol):
         self.abort()
 
 
-# Smaller frames need not be counted one by one: IN_FLIGHT_MAX of them are within IN_FLIGHT_BYTES_MAX.
+# Frames up to this size are not tracked individually, because IN_FLIGHT_MAX of them fit in IN_FLIGHT_BYTES_MAX.
 _SMALL_BYTES = IN_FLIGHT_BYTES_MAX // IN_FLIGHT_MAX

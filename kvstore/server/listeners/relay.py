@@ -1,23 +1,21 @@
-"""Forwards requests to other nodes, for clients that cannot reach them. The address of one node is then enough.
+"""Forwards requests to nodes that a client cannot reach, so that one node's address is enough.
 
-A load balancer, an SSH tunnel or a published port of a container leads to some node. The addresses of the others may be
-out of the client's reach. The client then wraps a request for the leader into a `Relayed` frame. The node that it does
-reach sends the request to the leader, over a stream between the two nodes, and passes the response back. Reads and
-watches need no relay, because every node serves them.
+Behind a load balancer, SSH tunnel or published container port, a client may be unable to reach the leader. It then
+wraps the request in a `Relayed` frame, and the node that it can reach forwards the request over a peer stream and
+returns the response. Reads and watches need no relay because every node serves them.
 
-Rules
-- All clients of a node share one stream to each other node. It opens with the first request, and closes after
-  `IDLE_CHECKS` without one. Requests in flight are bounded in number and in bytes, and each access key has a fair
-  share. Further ones are refused (`overloaded`).
-- If the stream never opened, its requests took no effect. If it broke, nobody knows (`outcome_unknown`). The client
-  then retries a write with the same sequence number, so it takes effect once.
-- If another node leads now, the old leader has `STALE_CHECKS` to respond. It may be dead.
-- The other node authorizes a request by the rights of the client who sent it. It believes this node about who that is
-  if this node is a member, and if its certificate proves that. Without TLS, the request must have the hash of the
-  client's secret instead. So nobody gets around the access keys at the port for nodes.
-- The other node charges the client's key for the time. It cannot stop reading the stream for one key, so it refuses
-  requests instead (`overloaded`).
-- A request also names the certificate of its client. This node may lag, and not know yet that it was revoked.
+- A node's clients share one stream per peer. It opens on first use and closes after `IDLE_CHECKS` idle checks.
+- In-flight requests are limited by count and size, with a fair share per access key. Excess requests fail with
+  `overloaded`.
+- If the stream never opened, its requests had no effect. If it broke, they fail with `outcome_unknown`, and the client
+  retries writes with the same sequence number so that they apply once.
+- After a leader change, the old leader, which may be dead, has `STALE_CHECKS` checks to respond.
+- The receiver authorises a request with the original client's permissions. It trusts the claimed identity only if the
+  relay is a member, as proven by its certificate. Without TLS, the request must carry the hash of the client's secret
+  instead, so that the peer port cannot be used to bypass access control.
+- The receiver charges the time to the client's key. It cannot pause a shared stream for one key, so it rejects that
+  key's requests with `overloaded` instead.
+- Requests identify the client's certificate, because a lagging relay may not know that it was revoked.
 """
 
 from __future__ import annotations
@@ -43,24 +41,28 @@ from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.trust import is_revoked
 from kvstore.system.tls.x509 import Certificate
 
-# Sixteen clients that send as fast as they can. The bytes fit into the queue of the stream.
+# Enough for sixteen clients at full speed. The byte limit fits in the stream's send queue.
 IN_FLIGHT_MAX = 16_384
 IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
-# As many bytes of responses as a client may leave unread.
+# The same as the limit on a client's unread responses.
 UNSENT_BYTES_MAX = 32 * 1024 * 1024
 CHECK_S = 0.5
-# In a leadership transfer, the old leader responds within milliseconds. One check may come right after the change.
+# During a leadership transfer the old leader responds within milliseconds, but the first check may run immediately
+# after the change.
 STALE_CHECKS = 2
 IDLE_CHECKS = 120
-# A node that could not be reached is not tried again for this time.
+# The delay before retrying an unreachable node.
 RETRY_S = 1.0
 
 _Handle = Callable[[codec.ClientFrame, Reply, ClientConnection | None], None]
 
 
 class _Request(Struct, array_like=True, frozen=True, gc=False):
-    """A frame of a client. `number` is its place in the stream. `secret` is the hash of the secret with the number
-    `actor`, or empty. `certified_name` and `made_s` are from the client's certificate. Add new fields at the end."""
+    """A forwarded client frame. Add new fields at the end.
+
+    `number` is its sequence number in the stream. `secret` is the hash of the secret identified by `actor`, or empty.
+    `certified_name` and `made_s` come from the client's certificate.
+    """
 
     number: int
     actor: int
@@ -82,7 +84,7 @@ _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Relay:
-    """Each node has one."""
+    """Forwards the requests of local clients, and serves requests forwarded by peers."""
 
     def __init__(
         self,
@@ -94,7 +96,7 @@ class Relay:
         failure: Callable[[int, KvError], codec.Failure],
         time: TimeShares,
     ) -> None:
-        """`handle` serves a request at this node. `failure(id, error)` makes the response for an error."""
+        """`handle` serves a request locally, and `failure(id, error)` builds an error response."""
         self.scheduler = env.scheduler
         self.failure = failure
         self._time = time
@@ -104,32 +106,32 @@ class Relay:
         self._access = access
         self._handle = handle
         self._upstreams: dict[str, _Upstream] = {}
-        self._usage = Usage()  # in bytes, of clients without an admin key
-        self._unreachable: dict[str, float] = {}  # until when a node is not tried again
+        self._usage = Usage()  # bytes in flight for non-admin clients
+        self._unreachable: dict[str, float] = {}  # peer -> earliest time to retry
         self._looking = Countdown(env.scheduler.call_later)
         raft.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
 
     @property
     def waiting(self) -> int:
-        """The number of requests that were passed on and have no response yet."""
+        """The number of forwarded requests that are awaiting a response."""
         return sum(len(upstream.in_flight) for upstream in self._upstreams.values())
 
     @property
     def is_ready(self) -> bool:
-        """True if this node leads, or is connected with the leader."""
+        """Whether this node is the leader or is connected to it."""
         leader = self._raft.leader
         return leader == self._name or (self._may_reach(leader) and self._raft.transport.connected(leader))
 
     def stop(self) -> None:
-        """Fail all requests that wait, and close the streams. Call nothing else afterwards."""
+        """Fail all pending requests and close the streams. The relay cannot be used afterwards."""
         self._looking.stop()
         for upstream in tuple(self._upstreams.values()):
             upstream.end(shutting_down())
 
-    # --- for clients of this node -------------------------------------------------------------------------------------
+    # --- requests from local clients ----------------------------------------------------------------------------------
 
     def pass_on(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
-        """Have the right node serve a frame. That may be this node."""
+        """Route a frame to its target node, which may be this one."""
         frame, raft = relayed.frame, self._raft
         if relayed.to:
             peer = next((member.name for member in raft.members if member.client_address == relayed.to), "")
@@ -141,12 +143,12 @@ class Relay:
             unknown = Unavailable(f"no member has the address {relayed.to}")
             reply(self.failure(frame.id, unknown if relayed.to else not_leading(raft)))
         elif not self._may_reach(peer):
-            reply(self.failure(frame.id, Unavailable(f"{self._name} cannot pass requests on to {peer} now")))
+            reply(self.failure(frame.id, Unavailable(f"{self._name} cannot currently forward requests to {peer}")))
         else:
             actor = NOBODY if connection is None else connection.actor
             if (caller := self._access().caller(actor)) != ADMINS:
                 if not self._usage.allows(IN_FLIGHT_BYTES_MAX, caller, _weight_bytes(frame)):
-                    reply(self.failure(frame.id, share_used("requests that are passed on")))
+                    reply(self.failure(frame.id, share_used("forwarded requests")))
                     return
                 reply = holding(self._usage, caller, _weight_bytes(frame), reply)
             upstream = self._upstreams.get(peer)
@@ -159,7 +161,7 @@ class Relay:
             upstream.ask(frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to)
 
     def ended(self, upstream: _Upstream, was_open: bool) -> None:
-        """A stream is gone, or is not used any more."""
+        """Remove a closed stream, and back off from its peer if it never opened."""
         if self._upstreams.get(upstream.peer) is upstream:
             del self._upstreams[upstream.peer]
         if not was_open:
@@ -175,17 +177,18 @@ class Relay:
         if self._upstreams:
             self._looking.start(CHECK_S, self._look)
 
-    # --- for other nodes ----------------------------------------------------------------------------------------------
+    # --- requests from peers ------------------------------------------------------------------------------------------
 
     def serve(self, request: _Request, stream: Connection, reply: Reply) -> None:
         """Serve a request that another node has forwarded."""
         revoked = self._access().revoked
         if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
-            # Not a refusal: an earlier attempt may have taken effect. The client's own node will soon refuse it.
+            # Not `Refused`, because an earlier attempt may have taken effect. The client's own node will reject it
+            # soon.
             why = f"the certificate of {request.certified_name!r} was revoked"
             reply(self.failure(request.frame.id, Unavailable(why)))
         elif not self._believes(request, stream):
-            why = f"{self._name} cannot verify yet for whom {stream.peer} passes this request on; try again"
+            why = f"{self._name} cannot verify the client identity forwarded by {stream.peer} yet; try again"
             reply(self.failure(request.frame.id, Unavailable(why)))
         elif self._time.may_receive(account := self._access().account(request.actor)):
             began = self._now()
@@ -195,7 +198,7 @@ class Relay:
             reply(self.failure(request.frame.id, share_used("this node's time")))
 
     def _believes(self, request: _Request, stream: Connection) -> bool:
-        """Return whether the request comes from the client that it names. See the module's docstring."""
+        """Return whether the client identity claimed by the request can be trusted (see the module docstring)."""
         if request.actor == NODE or all(member.name != stream.peer for member in self._raft.members):
             return False
         if request.actor == NOBODY or stream.certified_names is not None:
@@ -205,7 +208,7 @@ class Relay:
 
 
 def _weight_bytes(frame: codec.RelayableFrame) -> int:
-    """Return how much of the stream a request takes. A read is rare here, and counts as the largest response."""
+    """Return the bytes to charge for a request. Reads are rarely relayed, and count as the largest response."""
     if isinstance(frame, codec.Read):
         return max(len(frame.request), RESULT_BYTES_MAX)
     size_bytes = len(frame.request) if isinstance(frame, (codec.Write, codec.Intent)) else len(_encoder.encode(frame))
@@ -213,7 +216,7 @@ def _weight_bytes(frame: codec.RelayableFrame) -> int:
 
 
 class _Client:
-    """A client of another node, as a `ClientConnection`. It has no watches, and its responses wait in the stream."""
+    """A `ClientConnection` for another node's client. It cannot watch, and the stream buffers its responses."""
 
     certificate = None
     congested = False
@@ -226,12 +229,11 @@ class _Client:
         self._relay.scheduler.call_soon(work)
 
     def push(self, frame: codec.SentFrame) -> None:
-        raise AssertionError(f"only responses are forwarded, and not {type(frame).__name__}")
+        raise AssertionError(f"only responses can be forwarded, got {type(frame).__name__}")
 
 
 class _End:
-    """One end of a stream. All bodies of a loop iteration are a single write. Bodies wait here until the stream has
-    room."""
+    """One end of a stream. Coalesces writes per loop iteration, and buffers them while the stream is full."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
@@ -241,7 +243,7 @@ class _End:
         self._is_flush_due = False
 
     def _send(self, message: _Request | _Response) -> int:
-        """Send a message. Returns its size in bytes."""
+        """Queue a message and return its size in bytes."""
         body = _encoder.encode(message)
         self._unsent.append(body)
         self._unsent_bytes += len(body)
@@ -264,7 +266,7 @@ class _End:
 
     def _malformed(self, error: Exception) -> None:
         assert self._stream is not None
-        self._stream.close(Refused(f"this cannot be passed on: {error}", code="malformed_frame"), notify_peer=True)
+        self._stream.close(Refused(f"malformed relay message: {error}", code="malformed_frame"), notify_peer=True)
 
 
 class _InFlight(NamedTuple):
@@ -275,7 +277,7 @@ class _InFlight(NamedTuple):
 
 
 class _Upstream(_End):
-    """The stream to another node, with the requests in flight. A `StreamHandler`."""
+    """A `StreamHandler` for an outgoing stream and its in-flight requests."""
 
     def __init__(self, relay: Relay, peer: str) -> None:
         super().__init__(relay)
@@ -283,7 +285,7 @@ class _Upstream(_End):
         self.in_flight: dict[int, _InFlight] = {}
         self._in_flight_bytes = 0
         self._last_number = 0
-        self._checks = 0  # since the stream was last of use
+        self._checks = 0  # consecutive checks that found the stream idle or stale
         self._has_ended = False
 
     def ask(
@@ -297,7 +299,7 @@ class _Upstream(_End):
         is_for_leader: bool,
     ) -> None:
         if len(self.in_flight) >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
-            message = f"{len(self.in_flight)} requests wait for responses of {self.peer} already; try again in a moment"
+            message = f"{len(self.in_flight)} requests are already waiting for {self.peer}; try again in a moment"
             reply(self._relay.failure(frame.id, Unavailable(message, code="overloaded")))
             return
         self._checks = 0
@@ -319,12 +321,12 @@ class _Upstream(_End):
             asked.reply(response.frame)
 
     def look(self, leader: str) -> None:
-        """Close the stream if nobody uses it any more, or if it leads to an old leader that does not respond."""
+        """Close the stream if it has been idle too long, or if its peer is an unresponsive former leader."""
         is_idle = not self.in_flight
         is_stale = self.peer != leader and any(asked.is_for_leader for asked in self.in_flight.values())
         self._checks = self._checks + 1 if is_idle or is_stale else 0
         if self._checks >= (IDLE_CHECKS if is_idle else STALE_CHECKS):
-            self.end(Unavailable(f"{self.peer} does not lead any more, and has not responded", code="closed"))
+            self.end(Unavailable(f"{self.peer} is no longer the leader and has not responded", code="closed"))
 
     def opened(self, stream: Connection) -> None:
         if self._has_ended:
@@ -336,13 +338,13 @@ class _Upstream(_End):
         self.end(error)
 
     def end(self, error: KvError) -> None:
-        """Close the stream, and say to all who wait what is known about their requests. May be called twice."""
+        """Close the stream and fail its in-flight requests. Idempotent."""
         if self._has_ended:
             return
         self._has_ended = True
         was_open = self._stream is not None
         self._relay.ended(self, was_open)
-        why = f"the request was passed on to {self.peer}: {error.message}"
+        why = f"the request was forwarded to {self.peer}: {error.message}"
         reason: KvError = OutcomeUnknown(why) if was_open else Unavailable(why)
         in_flight, self.in_flight = self.in_flight, {}
         for asked in in_flight.values():
@@ -352,7 +354,7 @@ class _Upstream(_End):
 
 
 class _Downstream(_End):
-    """A stream that another node has opened, for requests of its clients. A `StreamHandler`."""
+    """A `StreamHandler` for an incoming stream of forwarded requests."""
 
     def received(self, _peer: str, body: bytes) -> None:
         try:
@@ -369,7 +371,7 @@ class _Downstream(_End):
             return
         self._send(_Response(number, frame))
         if self._unsent_bytes > UNSENT_BYTES_MAX:
-            message = f"{self._stream.peer} leaves more than {UNSENT_BYTES_MAX} bytes of responses unread"
+            message = f"{self._stream.peer} has left more than {UNSENT_BYTES_MAX} bytes of responses unread"
             self._stream.abort(Unavailable(message, code="overloaded"))
 
     def closed(self, error: KvError) -> None:

@@ -1,1 +1,1 @@
-"""Serves reads (`reads.py`), watches (`watch.py`) and backup exports. Begin with `reads.py`."""
+"""The read path: reads (`reads.py`), watches (`watch.py`) and backup exports (`exports.py`)."""

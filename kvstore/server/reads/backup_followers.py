@@ -1,7 +1,7 @@
-"""The followers of backups, as the leader knows them. A compaction waits until they have saved what it would forget.
+"""Tracks backup followers on the leader, so that compaction waits until they have saved the affected revisions.
 
-Each poll of a follower says which revision it needs next. The leader keeps that only in its memory. So a new leader
-first gives the followers time to find it, if the notes on backups say that there is one.
+Each poll reports the next revision that the follower needs. This is kept only in memory, so if the backup records show
+an active follower, a new leader first gives it time to reconnect.
 """
 
 from __future__ import annotations
@@ -14,24 +14,22 @@ from kvstore.protocol import model
 from kvstore.state.machine import Machine
 from kvstore.system.env import Clock
 
-# A follower polls five times a second. This is also enough for its restart, or for an election.
+# Followers poll five times a second, so this also covers a follower restart or an election.
 ALIVE_S = 10.0
-# A cluster has one or two followers, and each restart of one counts as another for `ALIVE_S`.
+# A cluster typically has one or two followers, but each restart adds an entry for `ALIVE_S`.
 _FOLLOWERS_MAX = 1024
 _NOT_MET_YET = -1
 
 
 class BackupFollowers:
-    """Each node has one."""
-
     def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
         self._clock, self._machine = clock, machine
-        self._needed: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, ALIVE_S, clock.monotonic)  # by follower
+        self._needed: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, ALIVE_S, clock.monotonic)  # by follower id
         self._held_since = self._held_at = -ALIVE_S
-        self._held_revision = 0  # the lowest that waits
+        self._held_revision = 0  # the lowest revision whose compaction is being delayed
 
     def asked(self, request: model.ReadChanges) -> None:
-        """Note a poll. If it asks for no changes, the follower keeps its position, or begins at the next revision."""
+        """Record a poll. Without a revision, the follower keeps its position or starts at the next revision."""
         first = self._needed.get(request.follower, self._machine().revision + 1)
         self._needed[request.follower] = request.revision or first
 
@@ -40,12 +38,13 @@ class BackupFollowers:
             self._needed[_NOT_MET_YET] = 0
 
     def hold_back(self, revision: int) -> bool:
-        """Return whether a compaction up to `revision` must wait. Ask again within `ALIVE_S`, or the wait begins anew.
+        """Return whether a compaction up to `revision` must wait.
 
-        After `model.COMPACTION_WAIT_S`, the response is False, whatever the followers need.
+        Returns False after `model.COMPACTION_WAIT_S` regardless of the followers. That timeout restarts if calls are
+        `ALIVE_S` or more apart.
         """
         machine, now = self._machine(), self._clock.monotonic()
-        is_valid = machine.compacted_revision < revision <= machine.revision  # the state refuses all others
+        is_valid = machine.compacted_revision < revision <= machine.revision  # the state machine rejects others
         if not is_valid or revision < min(self._needed.values(), default=model.INT64_MAX):
             return False
         if now - self._held_at >= ALIVE_S or machine.compacted_revision >= self._held_revision:

@@ -1,8 +1,8 @@
-"""The exports of this node. A backup reads all records of one moment through an export, page by page.
+"""Exports, through which a backup reads a point-in-time view of all records, page by page.
 
-If the response with a page is lost, the client asks for that page again. An export is closed with its last page, after
-`IDLE_S` without a request, and when a snapshot replaces the state of this node. If the client then asks for another
-page, it gets `export_ended` and begins a new export.
+A client may request a page again if the response was lost. An export closes after its last page, after `IDLE_S` of
+inactivity, or when a snapshot replaces the node's state. Requests for further pages then fail with `export_ended`, and
+the client starts a new export.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 
-# Exports at one time. Each may keep 100 MiB of memory, and as much disk space as the store had when it began.
+# Each open export may hold 100 MiB of memory, and as much disk space as the store used when it started.
 EXPORTS_MAX = 4
-# Longer than a client needs to write a page to its disk, and to connect again.
+# Long enough for a client to write a page to disk and reconnect.
 IDLE_S = 30.0
-# The size of a page, unless the client chooses one. For the few milliseconds of a page, the node does nothing else.
+# The default page size. Reading a page blocks the event loop for a few milliseconds.
 PAGE_RECORDS = 1_000
 
 
@@ -31,7 +31,7 @@ class _UnderWay(Struct):
     export: Export
     used_at: float
     caller: int
-    page: int = -1  # the number of the last page; `response` is its encoded result
+    page: int = -1  # the most recent page, whose encoded result is in `response`
     response: bytes = b""
 
 
@@ -54,7 +54,7 @@ class Exports:
                 raise Unavailable(f"{usage.total} backups are being read from this node; try again", code="overloaded")
             for old in ended[:-EXPORTS_MAX]:
                 del self._under_way[old]
-            # The name is random, so a client cannot continue an export from before a restart by accident.
+            # Ids are random so that a client cannot accidentally continue an export from before a restart.
             name = self._env.rng.getrandbits(62) + 1
             self._under_way[name] = _UnderWay(self._machine().begin_export(), now, caller)
             if not self._countdown.runs:
@@ -64,7 +64,7 @@ class Exports:
             request.page == found.page or (request.page == found.page + 1 and found.export.is_open)
         )
         if found is None or not has_page:
-            why = "this node no longer has that page of the export: begin another export"
+            why = "this node no longer has that page of the export: start a new export"
             return codec.encode_result(model.ErrorResult("export_ended", why))
         found.used_at = now
         if request.page != found.page:
@@ -86,7 +86,6 @@ class Exports:
         self._under_way.clear()
 
     def _look(self) -> None:
-        """Close the exports that nobody has asked for lately."""
         idle_since = self._env.clock.monotonic() - IDLE_S
         for name, found in list(self._under_way.items()):
             if found.used_at <= idle_since:

@@ -1,7 +1,7 @@
-"""Runs the methods of one object one after the other, although each of them may pause (`kvstore/work.py`).
+"""Serialises calls to an object's methods, each of which may yield to the event loop (`kvstore/work.py`).
 
-A method runs at once if no other one is paused. Otherwise it waits. So a method never sees the object half changed, and
-the loop is never held for long.
+A call runs immediately unless another is suspended, in which case it is queued. No method sees the object half updated,
+and the loop is never blocked for long.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 from kvstore.system.env import Scheduler
 from kvstore.work import Slices, pace
 
-# The least work of a call.
+# The minimum work charged per call.
 _CALL_US = 20
 
 
@@ -23,15 +23,15 @@ class InOrder:
         self._slices = Slices()
         self._is_running = False
         self.waiting: dict[tuple[Any, ...], None] = {}
-        """Each is a function with its arguments. If the same call is made again, it waits only once."""
+        """Queued calls, as (function, *args). Identical calls are coalesced."""
 
     @property
     def is_idle(self) -> bool:
         return not (self._is_running or self._slices.is_paused)
 
     def run(self, *call: Any) -> None:
-        """Call a function with its arguments, now or after those that were given before."""
-        if self._is_running:  # a part of the method that runs now
+        """Run `call`, a function followed by its arguments, after all earlier calls."""
+        if self._is_running:  # a nested call from the running method
             call[0](*call[1:])
         else:
             self.waiting[call] = None
@@ -39,7 +39,7 @@ class InOrder:
                 self._go_on(partial(self._slices.start, self._run_waiting))
 
     def stop(self) -> None:
-        """Cancel the method that is paused, and run the waiting ones without a pause."""
+        """Cancel the suspended call, and run the queued ones to completion."""
         self._slices.cancel()
         self._go_on(self._run_waiting)
 
@@ -73,7 +73,7 @@ _P = ParamSpec("_P")
 
 
 def in_order(method: Callable[Concatenate[_O, _P], None]) -> Callable[Concatenate[_O, _P], None]:
-    """Let a method run by the `order` of its object. Pass its arguments by position."""
+    """Decorate a method so that it runs through `self.order`. Arguments must be positional."""
 
     @wraps(method)
     def run(self: _O, /, *arguments: _P.args, **_: _P.kwargs) -> None:

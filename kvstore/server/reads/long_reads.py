@@ -1,10 +1,10 @@
-"""Runs reads that need more than one slice (`kvstore/work.py`), beside all other requests.
+"""Interleaves reads that need more than one time slice (`kvstore/work.py`) with other requests.
 
-One long read runs at a time, so that only one takes memory. It gets one slice in each loop iteration. Access keys are
-served round robin, and so are the connections of each. A client that sends thousands of long reads mostly delays
-itself. No read begins while its key is over its fair share of time (`TimeShares`).
+To bound memory, only one long read runs at a time, at one slice per loop iteration. Access keys, and the connections of
+each key, are served round robin, so a client that sends thousands of long reads mostly delays itself. A read does not
+start while its key is over its fair share of time (`TimeShares`).
 
-A read changes nothing. So if it turns out to be long while another one runs, it is dropped, and begins again later.
+Reads have no side effects, so one that turns out to be long while another is running is cancelled and restarted later.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.work import Slices, TooMuchWork
 class Job(NamedTuple):
     """A read. `run` serves it, and `fail` responds with an error.
 
-    With `is_scan`, it is a single scan. That sees one moment by itself, so it needs no history, and may take any time.
+    `is_scan` marks a single scan, which has its own consistent view and therefore needs no history or time limit.
     """
 
     run: Callable[[], object]
@@ -39,14 +39,16 @@ class LongReads:
         self._time = time
         self._machine = machine
         self._trying, self._running = Slices(), Slices()
-        self._queues: dict[object, deque[Job]] = {}  # by connection. The first job of the first queue may have begun
+        self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
         self._has_begun = self._is_due = False
-        self._slices = self._compacted = 0  # of the job that has begun: its slices, and the compacted revision
+        self._slices = self._compacted = 0  # the running job's slice count, and the compacted revision at its start
         self.waiting = 0
 
     def run(self, connection: object, job: Job) -> None:
-        """Run the first slice of a read now, unless its connection has a long read already, or its key waits. The
-        time of this slice is not charged here."""
+        """Run the read's first slice now, without charging its time, and queue the read if it does not finish.
+
+        The read is queued directly if its connection already has a long read or its key is throttled.
+        """
         if connection not in self._queues and job.caller not in self._time.waiting:
             self._trying.start(job.run)
             if not self._trying.is_paused:
@@ -79,9 +81,9 @@ class LongReads:
             self._env.scheduler.call_soon(self._run_slice)
 
     def _may_go_on(self) -> bool:
-        """Return whether the first queue may have a slice. If no read has begun, put a queue first that may."""
+        """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
         queues, time = self._queues, self._time
-        if self._has_begun:  # if it paused for each debt, it would outlast the timeout of its client
+        if self._has_begun:  # pausing a running read whenever its key is over its share would make the client time out
             if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
             self._is_due = True
@@ -123,9 +125,9 @@ class LongReads:
             running.start(job.run)
         elif not running.is_paused or (not job.is_scan and self._machine().compacted_revision != self._compacted):
             running.cancel()
-            job.fail(Unavailable("a snapshot or a compaction has cancelled this read; retry", code="overloaded"))
+            job.fail(Unavailable("this read was cancelled by a snapshot or a compaction; try again", code="overloaded"))
         elif not job.is_scan and self._slices * work.SLICE_US > 2 * work.WORK_US_MAX:
-            running.cancel()  # a scan of history is not in the budget, because it differs between replicas
+            running.cancel()  # history scans differ between replicas, so the work budget excludes them
             job.fail(Refused(TooMuchWork.message, code="range_too_large"))
         else:
             running.resume()

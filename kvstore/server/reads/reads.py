@@ -1,22 +1,21 @@
-"""Serves reads. Linearizable reads share barriers, and local reads wait for a revision.
+"""Serves linearizable and local reads.
 
-- A **linearizable** read must see every write that was acknowledged before it. For this, the node passes a *barrier*:
-  Raft's ReadIndex (`read_index`). All reads of one loop iteration share a barrier. While `ROUNDS_MAX` barriers are in
-  flight, further reads wait for the next one. A read never uses a barrier that began before the read arrived.
-- A **local** read is served at once from this replica. If the client has already seen a later revision, the read
-  waits up to `CATCH_UP_S` until the replica has it. If the leader itself lacks it, the disks may have been rolled back.
-  The read then becomes linearizable, so it gets the newest state that there is.
+- A **linearizable** read must see every write acknowledged before it, so it waits for a *barrier*: Raft's ReadIndex
+  (`read_index`). All reads in one loop iteration share a barrier. While `ROUNDS_MAX` barriers are in flight, new reads
+  wait for the next one. A read never uses a barrier that started before it arrived.
+- A **local** read is served directly from this replica. If the client has already seen a later revision, the read waits
+  up to `CATCH_UP_S` for the replica to catch up. If even the leader lacks that revision, the disks may have been rolled
+  back, and the read is upgraded to linearizable to return the latest state.
 
-A read is authorized by the access keys of the state that it reads. A revoked right is therefore gone for every
-linearizable read that begins later.
+A read is authorised against the state that it reads, so a revocation applies to every later linearizable read.
 
-Reads that are ready together are served together, so that their records can be read from the disk at once. After
-`SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, they yield to the event loop, so that heartbeats are not
-delayed. If a client reads its responses slowly, its next read waits until the connection has room. The number of
-waiting reads is bounded, and each access key has a fair share of it; further ones are refused (`overloaded`). Access
-keys are served round robin, and one that is over its fair share of time waits (`TimeShares`).
+Ready reads are served in batches so that their records can be prefetched together. To keep heartbeats on time, a batch
+yields to the event loop after `SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`. A single read that outlasts a
+slice continues in `long_reads.py`.
 
-A single read that takes longer than a slice continues in `long_reads.py`.
+Reads on a congested connection are postponed. The number of pending reads is bounded, with a fair share per access key,
+and excess reads fail with `overloaded`. Keys are served round robin, and wait while they are over their fair share of
+time (`TimeShares`).
 """
 
 from __future__ import annotations
@@ -44,27 +43,30 @@ from kvstore.state.txn import is_few_keys
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 
-# With two, the next barrier can begin while one is in flight. With more, each would serve fewer reads.
+# Two allow the next barrier to start while one is in flight. With more, each would serve fewer reads.
 ROUNDS_MAX = 2
-# As many requests as 16 connections may have in flight. They take about 10 MiB.
+# The in-flight limit of 16 connections, or about 10 MiB.
 WAITING_MAX = 65_536
-# How long a local read waits for a revision. A healthy replica lags by a heartbeat (100 ms) at most.
+# How long a local read waits for a revision. A healthy replica lags by at most one heartbeat (100 ms).
 CATCH_UP_S = 1.0
 _CATCH_UP_POLL_S = 0.05
-# About 5 ms of work, at 5 to 10 us a read, or for copying large results.
+# Each limit is about 5 ms of work: serving reads at 5 to 10 us each, or copying large results.
 SLICE_READS = 512
 SLICE_BYTES = 4 * 1024 * 1024
-# A count scans many records but returns little.
+# Covers reads that scan many records but return little, such as counts.
 SLICE_S = 0.005
-# These reads return one page, and have nothing else to do.
+# Reads that only return one page, and never need slicing.
 _SHORT = frozenset(
     {model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export, model.Report}
 )
 
 
 class Waiting(NamedTuple):
-    """A checked read, and the connection on which it came. `account` is charged for its time. With `at_state_time`,
-    commands run at the time of the last entry, which must have been proposed after the read came."""
+    """A validated read and its connection. Its time is charged to `account`.
+
+    With `at_state_time`, commands run at the time of the last entry, which must have been proposed after the read
+    arrived.
+    """
 
     id: int
     request: model.Read
@@ -82,7 +84,7 @@ class _Behind(NamedTuple):
 
 
 class Reads:
-    """Each node has one."""
+    """Queues, batches and serves a node's reads."""
 
     def __init__(
         self,
@@ -97,8 +99,7 @@ class Reads:
         time: TimeShares,
         cluster_id: str = "",
     ) -> None:
-        """`log_time_ms` returns what log time would be now, and `command_time_ms` the same for commands.
-        `report(actor)` returns the node's report for a client."""
+        """`log_time_ms` and `command_time_ms` return the current times. `report(actor)` builds the node's report."""
         self._report = report
         self._slow = slow
         self._cluster_id = cluster_id
@@ -111,7 +112,7 @@ class Reads:
         self._exports = Exports(env, machine)
         self.long = LongReads(env, machine, time)
         self._time = time
-        self._held: list[Waiting] = []  # these were ready, but their keys wait for time
+        self._held: list[Waiting] = []  # ready, but their keys are over their time share
         self.followers = BackupFollowers(env.clock, machine)
         self._collecting: list[Waiting] = []
         self._rounds = 0
@@ -121,7 +122,7 @@ class Reads:
         self._usage = Usage()
         self._serve_due = False
         self._behind: list[_Behind] = []
-        self._behind_lowest = 0  # the lowest revision that a read in `_behind` waits for
+        self._behind_lowest = 0
         self._behind_countdown = Countdown(env.scheduler.call_later)
         self._is_stopped = False
 
@@ -142,7 +143,7 @@ class Reads:
         if self._full(read):
             return
         if self._machine().revision >= min_revision:
-            # It is served at the end of the loop iteration, together with all others that arrive in it.
+            # Batch it with the other reads that arrive in this loop iteration.
             self._ready.append(read)
             self._serve_soon()
             return
@@ -153,7 +154,7 @@ class Reads:
             self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
 
     def applied(self) -> None:
-        """Serve the reads that waited for the revision that was just applied."""
+        """Serve the reads whose minimum revision has now been applied."""
         if not self._behind:
             return
         revision = self._machine().revision
@@ -165,7 +166,7 @@ class Reads:
         self._enqueue(now_served)
 
     def stop(self) -> None:
-        """Refuse all waiting reads. Call nothing else afterwards."""
+        """Reject all pending reads. The object cannot be used afterwards."""
         self._is_stopped = True
         self._exports.stop()
         self.long.stop(shutting_down())
@@ -210,7 +211,7 @@ class Reads:
             self._serve()
 
     def _serve(self) -> None:
-        """Serve one slice of the reads that are ready, in order."""
+        """Serve ready reads in order, for one time slice."""
         self._serve_due = False
         ready, time = self._ready, self._time
         account, began = next(iter(ready)).account if ready else ADMINS, time.now()
@@ -248,20 +249,20 @@ class Reads:
             self._env.scheduler.call_soon(self._serve)
 
     def _prefetch(self, count: int) -> None:
-        """Read the records of the first ready reads together."""
-        # If this fails, the read that needs the record fails as well, and its client is told.
+        """Load the records for the first `count` ready reads in one batch."""
+        # Any error will recur in the read that needs the record, which reports it to the client.
         with suppress(OSError):
             self._machine().prefetch([read.request for read in islice(self._ready, count)])
 
     def _respond_late(self, read: Waiting) -> None:
-        """Serve a read whose connection was congested. After `stop`, the state could be too old for it."""
+        """Serve a read that was postponed by congestion. After `stop`, reject it, because the state may be stale."""
         if self._is_stopped:
             self._refuse([read], shutting_down())
         else:
             self._begin(read)
 
     def _begin(self, read: Waiting) -> int:
-        """Serve a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
+        """Serve a read. Return the size of its result, or 0 if it may be long and was handed to `LongReads`."""
         request = read.request
         if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
             return self._respond(read)
@@ -291,10 +292,10 @@ class Reads:
             self._slow.read(seconds, read.request, actor, together)
 
     def _respond(self, read: Waiting) -> int:
-        """Serve one read. Returns the size of its result."""
+        """Execute a read, send the response, and return the size of the result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
-        is_commands = type(request) is model.RunCommands  # each block of them is allowed or refused by itself
+        is_commands = type(request) is model.RunCommands  # each block is authorised separately
         refused = None if is_commands else self._machine().refusal(request, actor)
         if refused is not None:
             read.reply(codec.Answer(read.id, Raw(refused)))
@@ -326,14 +327,14 @@ class Reads:
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)
 
-    # --- refusing -----------------------------------------------------------------------------------------------------
+    # --- rejecting ----------------------------------------------------------------------------------------------------
 
     def _full(self, read: Waiting) -> bool:
-        """Count a new read and return False, or refuse it and return True."""
+        """Reject the read and return True if there is no capacity for it. Otherwise, count it as pending."""
         if self._usage.allows(WAITING_MAX, read.caller):
             self._usage.add(read.caller)
             return False
-        all_used = Unavailable(f"{WAITING_MAX} reads wait already; try again", code="overloaded")
+        all_used = Unavailable(f"{WAITING_MAX} reads are already waiting; try again", code="overloaded")
         self._refuse([read], all_used if read.caller == ADMINS else share_used("waiting reads"))
         return True
 
@@ -352,7 +353,9 @@ class Reads:
                 if self._raft.is_leader:
                     self.linearizable(entry.read)
                     continue
-                message = f"this replica holds revision {held}, the read asks for {entry.min_revision}; use another"
+                message = (
+                    f"this replica is at revision {held}, but the read requires {entry.min_revision}; use another node"
+                )
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:
             self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)

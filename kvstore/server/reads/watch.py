@@ -1,41 +1,39 @@
-"""The watch hub: it sends to each watch every event of its keys, once and in order, as fast as the client reads.
+"""The watch hub delivers every matching event to each watch, once and in order, as fast as the client reads.
 
-A watch is only a position in the MVCC history of the store. No event is kept for it. A watch is in one of three states:
+A watch is only a position in the store's MVCC history; no events are buffered for it. It is in one of three states:
 
-- **live**: it has all events so far. The changes of each new entry are matched against all live watches at once.
-- **behind**: it has room for events, and must read them from history. The hub reads one slice of history at a time,
-  for the watch that has waited longest. All watches whose position is within the slice get their events as well. A
-  watch that then has everything becomes live.
-- **paused**: it has no room, because its window is used up, its connection is full, or its access key is over its fair
-  share of time (`TimeShares`). No change is matched against it. It waits for a credit, or in its connection's queue.
-  Then it is behind.
+- **live**: up to date. The changes in each new entry are matched against all live watches together.
+- **behind**: able to receive events, but must read them from history. The hub reads one slice of history at a time for
+  the watch that has waited longest, and also serves every other watch positioned within that slice. A watch that
+  catches up becomes live.
+- **paused**: its flow control window is exhausted, its connection is full, or its access key is over its fair share of
+  time (`TimeShares`). It is excluded from matching while it waits for credit or in its connection's queue, and then
+  catches up.
 
-A client that waits for the next change of one record often begins a little in the past, or is paused for a moment. If
-the record was replaced at most once since then, the watch gets that change from the record, and is live at once.
+A watch on a single key often starts slightly in the past or pauses briefly. If the record has been replaced at most
+once since then, the change is read from the record itself and the watch becomes live immediately.
 
-One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
-A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
-longer than a slice.
+A revision may contain tens of thousands of changes. Live watches that match such a revision fall behind, and the rest
+skip it. A slice of history may end mid-revision, so no watch reads a change twice and no step outlasts a slice.
 
-One change may match tens of thousands of watches. So the hub's work pauses, and its methods wait for each other
-(`in_order.py`). Meanwhile the node applies further entries.
+A change may also match tens of thousands of watches, so the hub's methods yield to the event loop and are serialised
+(`in_order.py`), while the node keeps applying entries. The time is charged to the access keys of the matching watches,
+even those that filter out the event.
 
-The time for a change is charged to the access keys whose watches match it, even if they do not want the event.
+A slow watch costs almost nothing. It ends when the history that it needs is compacted (`revision_compacted`), and the
+listener disconnects a client that stops reading altogether.
 
-A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
-listener closes its connection if the client reads nothing at all.
+Before a watch opens, this node must have applied every acknowledged write, so pending watches share a `read_index`
+barrier. A watch that starts in the past, or is allowed to start in the future, does not depend on the latest revision
+and skips the barrier. A watch ends with a `Failure` if its history is gone, the node stops, or there has been no leader
+for `LEADERLESS_S`, which the client could not otherwise distinguish from inactivity.
 
-Before a watch opens, this node must have every write that was acknowledged before. It asks the leader for this
-(`read_index`), once for all watches that wait. A watch that begins in the past needs no such barrier, and neither does
-one that may begin in the future: it is right whatever the newest revision is. A watch ends with a `Failure` that says
-why: its history is gone, this node stops, or it has known no leader for `LEADERLESS_S`. Without a leader, a watch would
-only look as if nothing happened.
+A watch requires read permission on its range. This is checked when it opens and whenever access keys change, before any
+event from that entry or a later one is sent.
 
-A watch needs the right to read its range. It is authorized when it opens, and again whenever access keys change, before
-the changes of the same entry or a later one are sent.
-
-Each frame has the fingerprint of the node's history. A watch that continues shows its last one. If the disks were
-rolled back meanwhile, the history does not have it, and the watch is refused: its client has seen undone changes.
+Every frame carries the node's history fingerprint, and a resuming watch presents the last one that it received. If the
+history no longer contains it, the disks were rolled back and the client has seen lost changes, so the watch is
+rejected.
 """
 
 from __future__ import annotations
@@ -67,33 +65,33 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 from kvstore.work import pace, paced, paced_sorted
 
-# Each watch takes about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.
+# Each watch uses about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.
 WATCHES_PER_CONNECTION_MAX = 10_000
 WATCHES_MAX = 100_000
-# A frame is closed at this size. It is large enough to cost little for each event, and small enough to serve watches
-# round robin.
+# The target frame size: large enough to amortise overhead, and small enough to serve watches round robin.
 FRAME_BYTES = 64 * 1024
-# How many bytes of events a connection gets in one loop iteration. The window only bounds a single watch. Thousands of
-# watches that match one large event would together leave more unread than a listener allows. The native listener counts
-# a connection as congested at the same size.
+# The event bytes that a connection may receive per loop iteration, equal to the listener's congestion threshold. The
+# window limits only one watch, so thousands of watches that match a large event could otherwise exceed the listener's
+# limit on unread bytes.
 GATHERED_BYTES_MAX = 1024 * 1024
-# How many of the queued watches of a connection go on first: it has room for this many full frames. If thousands went
-# on at once, most would find the connection full again. While there is room left, twice as many follow each time.
+# The number of queued watches to resume initially, at one full frame each. If thousands resumed together, most would
+# find the connection full again. The batch size doubles while there is room.
 ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
-# A slice of history ends after this many changes, which take 1 ms if no watch matches them. It also ends after this
-# time, if many watches match, or if the records before have to be found. A larger revision is read from history.
+# A slice of history ends after `SLICE_CHANGES` changes (1 ms if no watch matches), or after `SLICE_S` if many watches
+# match or previous values must be looked up. Revisions with more changes are always read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
-# With more watches of prefixes and ranges, most changes match one of them. To search this many keys takes about 2 ms.
+# Limits for `_watched_keys`. With more prefix and range watches, most changes match one anyway. Searching this many
+# keys takes about 2 ms.
 _FEW_RANGES, _FEW_KEYS = 32, 4096
-# The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
+# The cost of opening or closing a watch or searching the ranges, and of sending events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
-# How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
-# revision that is not compacted. The hub also checks this often for watches that must end.
+# The interval between progress notifications, which let an idle watch resume from an uncompacted revision. The same
+# sweep checks for watches that must be closed.
 PROGRESS_S = 1.0
-# Time for several elections: the first ones may fail.
+# Long enough for several elections, since the first ones may fail.
 LEADERLESS_S = 3.0
-# An interval needs an end, so this is a key above all others.
+# Sorts after every key, and serves as the end of an unbounded interval.
 _ABOVE_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
 _serial_of = attrgetter("serial")
 
@@ -105,7 +103,7 @@ class _State(IntEnum):
 
 
 class _Watcher:
-    """A connection that has watches."""
+    """The watch state of one connection."""
 
     __slots__ = (
         "account",
@@ -126,9 +124,9 @@ class _Watcher:
         self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
-        self.gathered_bytes = 0  # events for its watches that are not sent yet
-        self.queue: dict[_Watch, None] = {}  # paused watches with credit left: they wait for room, in this order
-        self.waits_for_room = False  # true if a callback will resume the queue
+        self.gathered_bytes = 0  # the size of its watches' unsent events
+        self.queue: dict[_Watch, None] = {}  # paused watches that have credit and are waiting for room, FIFO
+        self.waits_for_room = False  # whether a callback will resume the queue
         self.admits = ADMITTED_FIRST
         self.told_revision = -1
 
@@ -138,7 +136,7 @@ class _Watcher:
 
 
 class _Watch:
-    """One watch. All its events before `place` are sent. While it is live, `place` may be too low."""
+    """A watch. All events before `place` have been sent. While the watch is live, `place` may lag."""
 
     __slots__ = (
         "_newest",
@@ -169,7 +167,7 @@ class _Watch:
         self.credit = frame.window_bytes
         self.state = _State.BEHIND
         self.place = place_of(first)
-        self.has_part = False  # true if it has only a part of the last revision that was sent to it
+        self.has_part = False  # whether the last revision was only partly sent
         self.serial = serial
         self._newest = 0  # the revision of its last event
         self._pending: list[Raw] = []
@@ -189,9 +187,9 @@ class _Watch:
         self.place = changed.after
 
     def flush(self, place: Place) -> None:
-        """Send the pending events. The watch then has everything before `place`.
+        """Send the pending events, which brings the client up to `place`.
 
-        If the client has a part of a revision, and no more of it matches, an empty frame says that it is complete.
+        If a partly sent revision has no more matching events, an empty frame marks it as complete.
         """
         revision = revision_of(place)
         more = revision == self._newest
@@ -211,16 +209,16 @@ class _Watch:
 
 
 class _Index:
-    """Finds the watches that match a key. Most watches are on a key or a prefix, which are found by hash."""
+    """Finds the watches that match a key. Key and prefix watches, the common cases, use hash lookups."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, dict[_Watch, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[_Watch, None]]] = {}
         self._ranges = IntervalTree()
-        self.wide: dict[_Watch, None] = {}  # those of prefixes and ranges
+        self.wide: dict[_Watch, None] = {}  # prefix and range watches
 
     def watched(self, keys: list[bytes]) -> set[bytes]:
-        """Return the keys that match a watch. Costs a search for each of `wide`, and nothing for other watches."""
+        """Return the keys that match any watch. Costs a binary search per prefix or range watch."""
         watched = self._keys.keys() & keys
         keys.sort()
         for watch in self.wide:
@@ -241,7 +239,7 @@ class _Index:
             yield from paced_sorted([interval.data for interval in self._ranges.at(key)], key=_serial_of)
 
     def matching_any(self, keys: list[bytes]) -> Iterator[_Watch]:
-        """Yield the watches that match any of very many keys, each once. Costs a few dict lookups for a key."""
+        """Yield each watch that matches any of `keys`, once. Costs a few dict lookups per key."""
         for key in paced(keys, 1):
             if key in self._keys:
                 yield from tuple(self._keys[key])
@@ -290,12 +288,12 @@ def _discard(watches: dict[bytes, dict[_Watch, None]], key: bytes, watch: _Watch
         del watches[key]
 
 
-# By connection and watch id. The last part is the caller.
+# (connection, watch id) -> (frame, reply, caller)
 _Arrivals = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
 
 
 class WatchHub:
-    """Each node has one."""
+    """Manages all watches on a node."""
 
     def __init__(
         self,
@@ -314,11 +312,11 @@ class WatchHub:
         self._index = _Index()
         self._watchers: dict[ClientConnection, _Watcher] = {}
         self._count = 0
-        self._usage = Usage()  # the watches that are open or wait for a barrier
-        self._behind: dict[_Watch, None] = {}  # in the order in which history is read for them
+        self._usage = Usage()  # watches that are open or waiting for a barrier
+        self._behind: dict[_Watch, None] = {}  # in catch-up order
         self._catch_up_due = False
-        self._arriving: _Arrivals = {}  # these wait for the next barrier
-        self._opening: _Arrivals = {}  # these wait for the barrier that is in flight
+        self._arriving: _Arrivals = {}  # waiting for the next barrier
+        self._opening: _Arrivals = {}  # waiting for the barrier in flight
         self._barrier_under_way = False
         self._serials = itertools.count()
         self._leaderless_since: float | None = None
@@ -333,7 +331,7 @@ class WatchHub:
 
     @property
     def lagging(self) -> int:
-        """The number of watches that do not have all events yet."""
+        """The number of watches that are behind or paused."""
         live = _State.LIVE
         return sum(watch.state is not live for watcher in self._watchers.values() for watch in watcher.watches.values())
 
@@ -341,7 +339,7 @@ class WatchHub:
         self._sweeping.start(PROGRESS_S, self._sweep)
 
     def stop(self) -> None:
-        """Close every watch. None can be opened afterwards."""
+        """Close all watches, and reject new ones from now on."""
         self._stopped = True
         self._sweeping.stop()
         self.order.stop()
@@ -351,7 +349,7 @@ class WatchHub:
                 reply(self._failure(frame.id, shutting_down()))
             arrivals.clear()
 
-    # --- requests of clients ------------------------------------------------------------------------------------------
+    # --- client requests ----------------------------------------------------------------------------------------------
 
     @in_order
     def open(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
@@ -370,7 +368,7 @@ class WatchHub:
         elif self._leaderless:
             reply(self._failure(frame.id, _leaderless()))
         elif not self._usage.allows(WATCHES_MAX, ADMINS):
-            message = f"{WATCHES_MAX} watches are open on this node; use another"
+            message = f"{WATCHES_MAX} watches are open on this node; use another node"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
         elif not self._usage.allows(WATCHES_MAX, caller):
             reply(self._failure(frame.id, share_used("the watches of this node")))
@@ -389,7 +387,7 @@ class WatchHub:
                 self._resume(watch)
 
     def cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
-        if len(self.order.waiting) < 2 * WATCHES_MAX:  # with more, most of them name no watch
+        if len(self.order.waiting) < 2 * WATCHES_MAX:  # beyond this, most queued cancellations cannot match a watch
             self._cancel(frame, connection)
 
     @in_order
@@ -402,11 +400,11 @@ class WatchHub:
             if (connection, frame.id) in arrivals:
                 arriving, reply, caller = arrivals.pop((connection, frame.id))
                 self._usage.add(caller, -1)
-                reply(codec.Failure(arriving.id, "closed", "cancelled before it was open"))
+                reply(codec.Failure(arriving.id, "closed", "the watch was cancelled before it opened"))
 
     @in_order
     def gone(self, connection: ClientConnection) -> None:
-        """Forget the watches of a connection that was closed."""
+        """Remove the watches of a closed connection."""
         watcher = self._watchers.get(connection)
         if watcher is not None:
             for watch in tuple(watcher.watches.values()):
@@ -418,7 +416,7 @@ class WatchHub:
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _check_room(self, frame: codec.Watch, connection: ClientConnection) -> None:
-        """Raise `Refused` if the connection cannot have this watch."""
+        """Raise `Refused` if the watch id is in use or the connection has too many watches."""
         watcher = self._watchers.get(connection)
         if watcher is None:
             return
@@ -426,12 +424,13 @@ class WatchHub:
             raise _id_taken(frame.id)
         if len(watcher.watches) >= WATCHES_PER_CONNECTION_MAX:
             raise Refused(
-                f"{WATCHES_PER_CONNECTION_MAX} watches are open on this connection; watch a prefix, or open another",
+                f"{WATCHES_PER_CONNECTION_MAX} watches are open on this connection; watch a prefix, or open another "
+                "connection",
                 code="too_many_watches",
             )
 
     def _check_rights(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
-        """Raise `Refused` if the client may not watch this range: `access_denied`, `unauthenticated`."""
+        """Raise `Refused` (`access_denied` or `unauthenticated`) if the client may not watch this range."""
         rights = self._machine().access.rights(connection.actor)
         if rights is None:
             raise key_revoked()
@@ -477,8 +476,8 @@ class WatchHub:
                 )
             if first > newest + 1 and not frame.future:
                 raise Refused(
-                    f"revision {first} is in the future; the newest is {newest}, and a watch from {newest + 1} on "
-                    "misses nothing (ask with `future` to wait for a later one)",
+                    f"revision {first} is in the future; the newest is {newest}, so watch from {newest + 1} to see "
+                    "all new changes, or set `future` to wait for a later revision",
                     code="revision_in_future",
                 )
             if first <= self._machine().compacted_revision:
@@ -491,7 +490,7 @@ class WatchHub:
             watcher = self._watchers[connection] = _Watcher(connection, self._machine)
         watch = _Watch(frame, watcher, first, next(self._serials))
         watcher.watches[watch.id] = watch
-        watcher.told_revision = -1  # the next sweep tells its position, even if nothing happens on its keys
+        watcher.told_revision = -1  # send progress in the next sweep, even if the watch is idle
         self._count += 1
         self._usage.add(watcher.caller)
         self._index.add(watch)
@@ -502,12 +501,12 @@ class WatchHub:
             self._send_missed(watch)
 
     def _send_missed(self, watch: _Watch) -> None:
-        """Let a watch get the changes from its place on: from its one record if that is possible, else from history."""
+        """Catch a watch up, directly from its single record if possible, and otherwise from history."""
         first, missed = revision_of(watch.place), None
         is_between_changes = watch.end is None and not watch.has_part and first <= self._revision
         if is_between_changes and watch.has_room and watch.watcher.account not in self._time.waiting:
             pace(_WATCH_US)
-            with suppress(OSError):  # the read of history reports it
+            with suppress(OSError):  # reading the history will report the error
                 missed = self._machine().changes_of(watch.start, first)
         if missed is None:
             watch.state = _State.BEHIND
@@ -515,7 +514,7 @@ class WatchHub:
             self._schedule()
             return
         for changed in missed:
-            if watch.wants_puts and changed.revision <= self._revision:  # a later one comes to the live watch
+            if watch.wants_puts and changed.revision <= self._revision:  # later changes are delivered live
                 watch.add(changed, event := self._machine().event(changed, watch.prev))
                 pace(len(event) // _SENT_BYTES_PER_US)
         watch.flush(place_of(self._revision + 1))
@@ -549,12 +548,12 @@ class WatchHub:
             self._end(watch, error)
 
     def _all(self) -> Iterable[_Watch]:
-        """Return all watches, for a loop that may pause, and may close them."""
+        """Return a paced copy of all watches, so that the caller may remove them while iterating."""
         return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
 
     def access_changed(self) -> None:
-        """Close the watches whose clients have lost the right to them."""
-        self._must_authorize = True  # at once, because an `applied` may be waiting already
+        """Close the watches whose clients no longer have read permission."""
+        self._must_authorize = True  # set now, because a delivery may already be queued
         self._authorize()
 
     @in_order
@@ -587,29 +586,31 @@ class WatchHub:
         keys = self._watched_keys(first)
         if keys is None or keys:
             changes = machine.fresh_changes(first, SLICE_CHANGES, keys)
-            if not changes:  # a snapshot was installed, very much was applied at once, or revisions were skipped
+            if not changes:  # after a snapshot, a very large batch or skipped revisions
                 self._all_fall_behind(first, revision)
             else:
                 self._deliver(changes, _State.LIVE, 0, place_of(revision + 1))
         self._revision = revision
 
     def _watched_keys(self, first: int) -> set[bytes] | None:
-        """Return the keys that have changed from revision `first` on and match a watch, or None if there are too many
-        keys or ranges. This costs far less than to go through the changes. So watches do not make the writes of other
-        keys dearer. Never pauses."""
+        """Return the watched keys that changed from revision `first` on, or None if there are too many keys or ranges.
+
+        This is much cheaper than iterating over the changes, so watches do not slow down writes to other keys. Never
+        yields to the event loop.
+        """
         if not self._count:
             return set()
         keys = self._machine().fresh_keys(first, _FEW_KEYS) if len(self._index.wide) <= _FEW_RANGES else None
         return self._index.watched(keys) if keys else None
 
     def _all_fall_behind(self, first: int, newest: int) -> None:
-        """Let the live watches read the revisions from `first` to `newest` from history."""
+        """Make the live watches read revisions `first` to `newest` from history."""
         for watch in self._all():
             if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
                 self._fall_behind(watch, first)
 
     def _fall_behind(self, watch: _Watch, first: int) -> None:
-        """Let a watch read from history, from revision `first` on, or from its own place if that is later."""
+        """Make a watch read from history, starting at revision `first` or its own position, whichever is later."""
         watch.place = max(watch.place, place_of(first))
         watch.flush(watch.place)
         watch.state = _State.BEHIND
@@ -619,10 +620,10 @@ class WatchHub:
     def _deliver(
         self, changes: Iterable[Changed | LargeRevision], state: _State, first: Place, end: Place = 0
     ) -> Place:
-        """Send changes to the watches in `state` that match them and have everything before `first`.
+        """Send changes to the matching watches that are in `state` and have received everything before `first`.
 
-        There must be at least one change. Returns the place after the last one, or `end` if no watch matches the
-        changes up to there.
+        `changes` must not be empty. Returns the position after the last change or, if it is later, `end`, up to which
+        no other change may match a watch.
         """
         machine = self._machine()
         encode = machine.event
@@ -655,7 +656,7 @@ class WatchHub:
                 watch.add(changed, event)
                 pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
-        assert place > first, f"history has nothing from {first} on"
+        assert place > first, f"no history from position {first}"
         place = max(place, end)
         for watch in paced(touched, 5):
             if watch.state is state:
@@ -667,16 +668,16 @@ class WatchHub:
         return place
 
     def _pass_over(self, large: LargeRevision) -> None:
-        """Let the live watches that match a large revision read it from history. The others skip it."""
+        """Make the live watches that match a large revision read it from history. The others skip it."""
         for watch in self._index.matching_any(large.keys):
             pace(2)
             if watch.state is _State.LIVE and revision_of(watch.place) <= large.revision:
                 self._fall_behind(watch, large.revision)
 
-    # --- room ---------------------------------------------------------------------------------------------------------
+    # --- flow control -------------------------------------------------------------------------------------------------
 
     def _pause_watch(self, watch: _Watch, place: Place) -> None:
-        """Let a watch wait, because its next event, at `place`, has no room. Send the events before."""
+        """Pause a watch before the event at `place`, and flush its earlier events."""
         watch.state = _State.PAUSED
         watch.place = place
         self._index.remove(watch)
@@ -687,7 +688,7 @@ class WatchHub:
             self._wait_for_room(watch.watcher)
 
     def _wait_for_room(self, watcher: _Watcher) -> None:
-        # Either the key waits for time, or the connection is full or will be after this iteration. Both call back.
+        # Either the key is throttled, or the connection is (or is about to be) full. Both trigger a callback.
         if not watcher.waits_for_room:
             watcher.waits_for_room = True
             watcher.admits = ADMITTED_FIRST
@@ -696,7 +697,7 @@ class WatchHub:
 
     @in_order
     def _resume(self, watch: _Watch) -> None:
-        """Let a watch go on that has got credit."""
+        """Resume a paused watch that has received credit."""
         watcher = watch.watcher
         if watch.state is _State.PAUSED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
             watcher.queue[watch] = None
@@ -704,7 +705,6 @@ class WatchHub:
                 self._admit_or_wait(watcher)
 
     def _admit_or_wait(self, watcher: _Watcher) -> None:
-        """Resume the queue if there is room. Otherwise wait for room."""
         if watcher.has_room and watcher.account not in self._time.waiting:
             self._admit(watcher)
         else:
@@ -712,7 +712,7 @@ class WatchHub:
 
     @in_order
     def _admit(self, watcher: _Watcher) -> None:
-        """Let the first queued watches read on, and the others after them."""
+        """Resume a batch of queued watches, and schedule the next batch."""
         began = self._time.now()
         for watch in paced(tuple(islice(watcher.queue, watcher.admits)), 1):
             del watcher.queue[watch]
@@ -767,7 +767,7 @@ class WatchHub:
         self._schedule()
 
     def _slice(self, watch: _Watch, changes: Iterator[Changed]) -> Iterator[Changed]:
-        """Yield changes for one slice, while the watch has room. Leaves out those that live watches do not have yet."""
+        """Yield one slice of changes while the watch has room, never going past what live watches have received."""
         now = self._env.clock.monotonic
         until = now() + SLICE_S
         for changed in islice(changes, SLICE_CHANGES):
@@ -776,13 +776,13 @@ class WatchHub:
             yield changed
             if watch.state is not _State.BEHIND or now() >= until:
                 return
-            if changed.revision <= self._machine().compacted_revision:  # during a pause
+            if changed.revision <= self._machine().compacted_revision:  # compacted while we were suspended
                 return
 
     def _advance(self, first: Place, place: Place) -> None:
-        """Note that the watches within a slice have read it, from `first` to `place`.
+        """Advance the watches positioned within the slice from `first` to `place`.
 
-        A watch that now has everything becomes live. The others go to the end of the queue.
+        Those that have caught up become live, and the rest move to the back of the queue.
         """
         for watch in paced(tuple(self._behind), 2):
             if watch.place < first:
@@ -797,7 +797,7 @@ class WatchHub:
                 watch.state = _State.LIVE
                 del self._behind[watch]
 
-    # --- once a second ------------------------------------------------------------------------------------------------
+    # --- periodic sweep -----------------------------------------------------------------------------------------------
 
     @in_order
     def _sweep(self) -> None:
@@ -839,11 +839,11 @@ def _id_taken(watch_id: int) -> Refused:
 
 def _compacted(first: int, compacted: int) -> Refused:
     return Refused(
-        f"revision {first} is compacted; the oldest that can be watched from is {compacted + 1}: read the records "
-        "again, and watch from there",
+        f"revision {first} is compacted; the oldest available revision is {compacted + 1}: read the records again, "
+        "and watch from there",
         code="revision_compacted",
     )
 
 
 def _leaderless() -> Unavailable:
-    return Unavailable(f"this node has known no leader for {LEADERLESS_S:g} s; use another", code="no_leader")
+    return Unavailable(f"this node has had no leader for {LEADERLESS_S:g} s; use another node", code="no_leader")

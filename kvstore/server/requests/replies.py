@@ -1,5 +1,4 @@
-"""How a request gets its response: the function that takes the response, the client's connection, and the common
-errors."""
+"""Types and common errors for responding to requests."""
 
 from __future__ import annotations
 
@@ -15,11 +14,11 @@ from kvstore.shares import Caller, Usage
 from kvstore.system.tls.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
-"""Takes the only response to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
+"""Sends the single response to a frame. Must never raise, even after a disconnect, because `apply` may call it."""
 
 
 def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
-    """Take `amount` of a pool, and return a `Reply` that gives it back."""
+    """Reserve `amount` from a pool, and return a `Reply` that releases it."""
     usage.add(caller, amount)
 
     def give_back(response: codec.ServerFrame) -> None:
@@ -30,36 +29,36 @@ def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
 
 
 class ClientConnection(Protocol):
-    """The connection on which a request came. If the client reads slowly, further responses wait."""
+    """The connection on which a request arrived."""
 
     actor: int
-    """The number of the client's access key (`state/access/keys.py`), or 0 if it has not proved one."""
+    """The number of the client's access key (`state/access/keys.py`), or 0 if it is anonymous."""
 
     @property
     def certificate(self) -> Certificate | None:
-        """The client's certificate, which this node believes. None if the client showed none."""
+        """The client's verified certificate, or None if it presented none."""
 
     @property
     def congested(self) -> bool:
-        """True while the client has left too many bytes unread."""
+        """Whether the client has left too many bytes unread."""
 
     def postpone(self, work: Callable[[], object]) -> None:
-        """Run `work` when there is room. If the connection closes before, `work` never runs."""
+        """Run `work` once the connection is no longer congested, or never if it closes first."""
 
     def push(self, frame: codec.SentFrame) -> None:
-        """Send a frame that is not a response, such as the events of a watch. Calls nothing back."""
+        """Send an unsolicited frame, such as watch events. Never calls back synchronously."""
 
 
 def not_leading(raft: RaftNode) -> Unavailable:
-    """Return why this node takes no writes now."""
+    """Return the error that explains why this node cannot accept writes."""
     failure = raft.failure
     if failure is not None:
-        # Any other failure, such as a removal, ends the process. With either code, a client looks for another leader.
+        # Any other failure, such as removal, ends the process. Both codes make the client look for another leader.
         code = "storage_failed" if failure.code == "storage_failed" else "shutting_down"
         return Unavailable(failure.message, code=code)
     if raft.leader and not raft.is_leader:
-        return Unavailable(f"{raft.leader} leads, not this node; send it there", code="not_leader")
-    return Unavailable("no leader is known; an election may be under way", code="no_leader")
+        return Unavailable(f"this node is not the leader; send the request to {raft.leader}", code="not_leader")
+    return Unavailable("no leader is known; an election may be in progress", code="no_leader")
 
 
 def starting() -> Unavailable:
@@ -67,19 +66,19 @@ def starting() -> Unavailable:
 
 
 def unreadable(error: OSError) -> Unavailable:
-    return Unavailable(f"this node cannot read: {error}", code="storage_failed")
+    return Unavailable(f"this node cannot read its data: {error}", code="storage_failed")
 
 
 def shutting_down() -> Unavailable:
-    return Unavailable("this node is shutting down; use another", code="shutting_down")
+    return Unavailable("this node is shutting down; use another node", code="shutting_down")
 
 
 def refusal(request_id: int, error: KvError) -> codec.Answer:
-    """Return the response to a request that is wrong in itself. It is a result, not a `Failure`."""
+    """Build the response to an invalid request, which is an `ErrorResult` rather than a `Failure`."""
     result = model.ErrorResult(error.code, error.message, error.operation)
     return codec.Answer(request_id, Raw(codec.encode_result(result)))
 
 
 def share_used(pool: str) -> Unavailable:
-    """Return the error for a client that may take no more of a pool (`kvstore/shares.py`)."""
+    """Return the error for a client that has exhausted its share of a pool (`kvstore/shares.py`)."""
     return Unavailable(f"this access key has used its fair share of {pool}; try again in a moment", code="overloaded")

@@ -1,10 +1,10 @@
-"""Keeps the slowest requests of the last hour, for `Client.report`. It keeps their first key, and never a value.
+"""Records the slowest requests of the last hour for `Client.report`. Stores their first key, but never a value.
 
-The clock is not read for each request, because that would make all of them slower. These are timed:
+Reading the clock for every request would be too costly, so only these are timed:
 
-- a log entry, from the arrival of its first write to its responses. It shows as the largest write of each client in it;
-- the barrier (ReadIndex) that linearizable reads share. It shows as the first of these reads;
-- each read of a range, and each other read that may be long, from its start to its response.
+- each log entry, from the arrival of its first write to the responses, reported as each client's largest write;
+- each ReadIndex barrier, reported as the first of the linearizable reads that share it;
+- each range read or other potentially long read, from its start to its response.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.system.env import Clock
 
 # A healthy cluster responds in a few milliseconds.
 SLOW_S = 0.01
-# Each minute has places of its own. So a slow minute does not hide the requests of later ones.
+# Requests are bucketed by minute, so that one slow minute cannot crowd out the others.
 _MINUTES, _PER_MINUTE_MAX = 60, 16
 _SHOWN_MAX = 50
 
@@ -32,15 +32,13 @@ class _Kept(NamedTuple):
 
 
 class SlowRequests:
-    """Each node has one."""
-
     def __init__(self, clock: Clock, access: Callable[[], Access]) -> None:
         self._clock = clock
         self._access = access
-        self._minutes: deque[tuple[int, list[_Kept]]] = deque(maxlen=_MINUTES)  # each list has the slowest first
+        self._minutes: deque[tuple[int, list[_Kept]]] = deque(maxlen=_MINUTES)  # slowest first in each list
 
     def wrote(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
-        """Note a log entry that has taken at least `SLOW_S`."""
+        """Record a log entry that took at least `SLOW_S`."""
         if not self._has_place(seconds):
             return
         by_size = sorted(items, key=lambda item: len(item.request))
@@ -50,19 +48,19 @@ class SlowRequests:
                 self._keep(seconds, codec.decode_mutation(request), len(request), actor, len(items))
 
     def read(self, seconds: float, request: model.Read, actor: int, together: int) -> None:
-        """Note a read that has taken at least `SLOW_S`."""
+        """Record a read that took at least `SLOW_S`."""
         if self._has_place(seconds):
             self._keep(seconds, request, len(codec.encode_request(request)), actor, together)
 
     def seen_by(self, actor: int) -> tuple[model.SlowRequest, ...]:
-        """Return the slowest requests that a client may see: all with an admin key, otherwise those of its own key."""
+        """Return the slowest requests of the client's own access key, or of all keys for an admin."""
         access, oldest = self._access(), self._minute() - _MINUTES
         rights, caller = access.rights(actor), access.caller(actor)
-        assert rights is not None, "the read was refused before"
+        assert rights is not None, "the read should already have been rejected"
         recent = (kept for minute, slowest in self._minutes if minute > oldest for kept in slowest)
         seen = [kept.request for kept in recent if rights.is_admin or kept.caller == caller]
         seen.sort(key=lambda request: -request.seconds)
-        # Several programs may share a key that only writes. They must not learn each other's keys.
+        # Programs that share a write-only access key must not see which keys the others write.
         return tuple(one if rights.reads.hold(one.key, None) else replace(one, key=b"") for one in seen[:_SHOWN_MAX])
 
     def _minute(self) -> int:
@@ -81,7 +79,7 @@ class SlowRequests:
         if rights is None:
             return
         names = (key.name for key in access.by_name.values() if key.number == rights.number and actor != NODE)
-        key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # so much decides who may read it
+        key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # enough to check read permission
         kind, now_ms = type(request).__name__, self._clock.wall_ms()
         slow = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), together)
         slowest = self._minutes[-1][1]

@@ -1,1 +1,1 @@
-"""A node's telemetry: health checks and metrics over HTTP (begin with `http.py`), and its recent log lines."""
+"""A node's telemetry: health checks and metrics over HTTP (`http.py`), and recent log lines."""

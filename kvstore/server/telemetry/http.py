@@ -1,20 +1,17 @@
-"""The http listener of a node: health and metrics.
+"""A node's HTTP listener for health checks and metrics.
 
-- `/livez`: 200 while this process responds. If there is no response, restart it.
-- `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
-  no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
-- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota,
-  and while the disk is stalled.
-- `/metrics`: for Prometheus.
+- `/livez`: always 200. Restart the process if it does not respond.
+- `/readyz`: 200 if the node can serve requests, otherwise 503 with the reason. The node must be a running member with a
+  known leader, a working disk and no expired certificate, and must not be lagging (`raft/lag.py`).
+- `/health`: the same in etcd's format, `{"health": "true", "reason": ""}`. It also fails while the quota is exceeded or
+  the disk is stalled.
+- `/metrics`: Prometheus metrics.
 
-No request changes anything, and no body is read.
+All endpoints are read-only and ignore the request body. If the node has certificates, the port serves HTTPS. On a
+loopback address it also serves plain HTTP, for local probes and scrapers.
 
-If the node has certificates, the port speaks https. On a loopback address it also speaks http, for probes and scrapers
-on the same machine.
-
-A connection is closed if it asks nothing, asks too slowly, or does not read its response. When there are
-`CONNECTIONS_MAX`, the one that has been idle for longest makes room for a new one. So a scraper that leaks connections
-cannot keep out the health checks of an orchestrator, which would then kill a healthy node.
+Idle and slow connections time out. At `CONNECTIONS_MAX`, a new connection evicts the least recently used one. Otherwise
+a scraper that leaks connections could block an orchestrator's health checks and get a healthy node killed.
 """
 
 from __future__ import annotations
@@ -35,15 +32,14 @@ from kvstore.system.env import Environment, Listener, Log, Timer, listen
 from kvstore.system.pauses import LoopPauses
 from kvstore.system.rate_limited_log import RateLimitedLog
 
-# Scrapers come back within a minute, or open a new connection.
+# Long enough for scrapers that poll once a minute. Others reconnect.
 KEEP_ALIVE_S = 75.0
-# Enough for a few scrapers, probes and people. Each takes about 50 KiB. With few descriptors, there are fewer.
+# Enough for a few scrapers, probes and users, at about 50 KiB each. The open file limit may lower this cap.
 CONNECTIONS_MAX = 100
-# The time from the beginning of a connection to the end of the first headers, which usually come in one packet. Later
-# requests have the rest of `KEEP_ALIVE_S`.
+# The timeout for the first request's headers, which usually arrive in one packet. `KEEP_ALIVE_S` covers later requests.
 HEADERS_S = 10.0
-# How long the client may leave a response unread. The largest response, that of `/metrics`, fits into the system's
-# buffers. So a response waits only if the client has asked for many and reads none.
+# How long a client may leave responses unread. Even `/metrics` fits in the socket buffers, so this only affects clients
+# that send many requests without reading.
 STUCK_S = 30.0
 _CLOSE_S = 1.0
 _NEEDS_TLS = (
@@ -53,8 +49,6 @@ _NEEDS_TLS = (
 
 
 class HttpListener:
-    """Each node with an http address has one."""
-
     def __init__(self, env: Environment, node: Observed, log: Log) -> None:
         self._env = env
         self._log = RateLimitedLog(log, env.clock)
@@ -63,7 +57,7 @@ class HttpListener:
         self._registry = registry_of(node, self._pauses)
         self._socket: Listener | None = None
         self._server: web.Server | None = None
-        self._connections: dict[_Connection, None] = {}  # the one that has been idle for longest comes first
+        self._connections: dict[_Connection, None] = {}  # least recently used first
 
     async def start(self, address: str) -> None:
         """Raises OSError if the address cannot be used."""
@@ -90,10 +84,10 @@ class HttpListener:
         if self._server is not None:
             self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
             await self._server.shutdown(_CLOSE_S)
-        for connection in tuple(self._connections):  # these do not read their responses
+        for connection in tuple(self._connections):  # any that remain are not reading their responses
             connection.abort()
 
-    # --- for the connections ------------------------------------------------------------------------------------------
+    # --- called by connections ----------------------------------------------------------------------------------------
 
     def opened(self, connection: _Connection) -> None:
         if len(self._connections) >= self._most:
@@ -116,23 +110,23 @@ class HttpListener:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def why_not_ready(self) -> str:
-        """Return why requests should go to another node. Empty if this one can serve them."""
+        """Return why this node is not ready to serve requests, or "" if it is."""
         if why := self._node.why_not_serving():
             return why
         left_s = self._node.certificate_left_s()
         if left_s is not None and left_s <= 0:
-            return "its certificate, or a CA above it, has expired; `kvstore certs show` says which"
+            return "the certificate or one of its CAs has expired; run `kvstore certs show` for details"
         status = self._node.status()
         if status.storage_error:
-            return f"it has stopped taking part: {status.storage_error}"
+            return f"the node has stopped participating: {status.storage_error}"
         if status.behind:
             return status.behind
         if not status.leader:
-            return "it knows no leader; see that a majority of the nodes runs"
+            return "no leader is known; check that a majority of the nodes are running"
         return ""
 
     def alarm(self) -> str:
-        """Return the alarm that keeps this node from serving, or "". An alarm about a peer does not."""
+        """Return the alarm that makes this node unhealthy, or "". Alarms about peers are ignored."""
         own = (one for one in self._node.status().alarms if one.partition(":")[0] in (QUOTA, DISK_STALLED))
         return next((f"alarm: {alarm}" for alarm in own), "")
 
@@ -159,7 +153,7 @@ class HttpListener:
 
 
 class _Connection(web.RequestHandler):
-    """aiohttp's protocol of one connection, with time limits."""
+    """An aiohttp connection handler with timeouts."""
 
     __slots__ = ("_deadline", "_listener", "_stream")
 
@@ -190,12 +184,12 @@ class _Connection(web.RequestHandler):
         self._within(None)
 
     def asked(self) -> None:
-        """Note that the headers of a request are complete."""
+        """Cancel the header timeout."""
         if not self.writing_paused:
             self._within(None)
 
     def abort(self) -> None:
-        """Close the connection at once, even if a response is not sent yet. `connection_lost` follows."""
+        """Close the connection immediately, discarding any unsent response."""
         self._listener.closed(self)
         if self._stream is not None:
             self._stream.abort()

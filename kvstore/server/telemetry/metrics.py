@@ -1,4 +1,4 @@
-"""The metrics of a node for Prometheus. They are read at each scrape, from counts that the node keeps anyway."""
+"""A node's Prometheus metrics, collected at scrape time from counters that it already maintains."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvstore.system.timing.meters import BOUNDS_S, Meter
 
 
 class Observed(Protocol):
-    """The node, as metrics see it."""
+    """The part of the node that metrics and health checks use."""
 
     def status(self) -> model.NodeStatus: ...
 
@@ -54,34 +54,34 @@ _ALARMS = (QUOTA, *ADVICE, BACKUP_FAILED, BACKUP_LATE)
 STATISTICS = {
     "disk_free_bytes": "Free space on the file system of the data directory.",
     "disk_total_bytes": "Size of the file system of the data directory.",
-    "memory_bytes": "Resident memory of the process. Only on Linux.",
-    "quota_bytes": "The quota of this node, or 0 if it has none.",
-    "rocksdb_files": "Table files of the state.",
-    "rocksdb_files_bytes": "Size of the table files, with old ones that a backup still reads.",
-    "rocksdb_level0_files": "Flushed files that wait for a compaction. From 20 on, writes are slowed down.",
-    "rocksdb_memtables_bytes": "Memory for changes that are not flushed yet.",
-    "rocksdb_cache_bytes": "Memory of the block cache.",
-    "rocksdb_pending_compaction_bytes": "Bytes that compactions still have to rewrite, by RocksDB's estimate.",
-    "rocksdb_writes_slowed": "1 while RocksDB slows down or stops writes, because compactions lag.",
-    "snapshots_sent_total": "Snapshots that this node sent, and that a peer installed.",
+    "memory_bytes": "Resident memory of the process. Linux only.",
+    "quota_bytes": "Storage quota of this node, or 0 if unlimited.",
+    "rocksdb_files": "Number of table files in the state.",
+    "rocksdb_files_bytes": "Size of the table files, including obsolete ones that a backup is still reading.",
+    "rocksdb_level0_files": "Flushed files awaiting compaction. Writes are slowed down at 20 or more.",
+    "rocksdb_memtables_bytes": "Memory used by unflushed changes.",
+    "rocksdb_cache_bytes": "Memory used by the block cache.",
+    "rocksdb_pending_compaction_bytes": "Estimated bytes that compactions still have to rewrite.",
+    "rocksdb_writes_slowed": "1 while RocksDB is slowing or stopping writes because compactions are behind.",
+    "snapshots_sent_total": "Snapshots sent by this node and installed by a peer.",
     "snapshots_failed_total": "Snapshots that this node could not take or send.",
     "snapshots_installed_total": "Snapshots that this node installed.",
-    "snapshots_sending": "Peers that get a snapshot from this node now.",
-    "snapshot_received_bytes": "Arrived bytes of the snapshot that this node gets now.",
-    "snapshot_receiving_bytes": "Size of the snapshot that this node gets now.",
-    "backup_age_seconds": "Age of the state in the newest backup. Missing if the cluster has none.",
-    "backup_follower_age_seconds": "The same for `kvstore backup --follow` alone. Missing if that never ran.",
+    "snapshots_sending": "Peers currently receiving a snapshot from this node.",
+    "snapshot_received_bytes": "Bytes received so far of the incoming snapshot.",
+    "snapshot_receiving_bytes": "Total size of the incoming snapshot.",
+    "backup_age_seconds": "Age of the data in the newest backup. Absent if there is no backup.",
+    "backup_follower_age_seconds": "Age of the data saved by `kvstore backup --follow`. Absent if it never ran.",
     "backup_revision": "Revision of the newest backup.",
 }
 _TIMES = {
-    "commit": "From the proposal of a log entry on this leader to its responses.",
-    "fsync": "Time of a sync of the log.",
-    "apply": "Time to apply committed entries, in one loop iteration.",
+    "commit": "Time from proposing a log entry on this leader to responding.",
+    "fsync": "Time to sync the log.",
+    "apply": "Time spent applying committed entries per loop iteration.",
 }
 
 
 class NodeCollector:
-    """Collects the metrics of one node. Each node has a registry of its own."""
+    """Collects the metrics of one node."""
 
     def __init__(self, node: Observed, pauses: LoopPauses) -> None:
         self._node = node
@@ -93,9 +93,9 @@ class NodeCollector:
         yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
         alarms = node.status().alarms if node.has_started() else node.damage_alarms()
         raised = {alarm.partition(":")[0] for alarm in alarms}
-        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
+        yield _labelled("kvstore_alarm", "1 while the alarm is active.", ("alarm",),
                         [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
-        if not node.has_started():  # it waits for the bootstrap of its cluster, or for a repair
+        if not node.has_started():  # waiting for the cluster bootstrap or a repair
             return
         status = node.status()
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
@@ -103,8 +103,8 @@ class NodeCollector:
         roles = ("leader", "follower", "candidate", "learner", "removed", "failed")
         yield _labelled("kvstore_role", "1 for the role of this node.", ("role",),
                         [((role,), role == status.role) for role in roles])  # fmt: skip
-        yield _gauge("kvstore_storage_failed", "1 if the disk failed: no writes are taken.", bool(status.storage_error))
-        yield _counter("kvstore_leader_changes", "How often this node began or stopped leading.", node.leader_changes)
+        yield _gauge("kvstore_storage_failed", "1 if a disk failure is blocking writes.", bool(status.storage_error))
+        yield _counter("kvstore_leader_changes", "Times this node gained or lost leadership.", node.leader_changes)
         for name, value in (
             ("term", status.term),
             ("commit_index", status.commit_index),
@@ -125,23 +125,23 @@ class NodeCollector:
         yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
         for name, meter in node.times().items():
             yield _histogram(f"kvstore_{name}_seconds", _TIMES[name], meter)
-        yield _histogram("kvstore_loop_pause_seconds", "Pauses of the loop, from 10 ms on.", self._pauses.lengths)
+        yield _histogram("kvstore_loop_pause_seconds", "Event loop pauses of 10 ms or more.", self._pauses.lengths)
         paused = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
-        yield _labelled("kvstore_loop_paused_seconds", "Time in these pauses, by cause.", ("cause",), paused,
+        yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), paused,
                         CounterMetricFamily)  # fmt: skip
-        yield _labelled("kvstore_waiting", "Requests or entries that wait, by queue.", ("queue",),
+        yield _labelled("kvstore_waiting", "Pending requests or entries, by queue.", ("queue",),
                         [((queue,), depth) for queue, depth in node.queues().items()])  # fmt: skip
         by_key = node.time_by_key().items()
-        yield _labelled("kvstore_key_busy_seconds", "Time that this node has worked for an access key.", ("key",),
+        yield _labelled("kvstore_key_busy_seconds", "Processing time used by an access key.", ("key",),
                         [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
-        yield _labelled("kvstore_key_held_seconds", "Time that a key has waited because it used too much.", ("key",),
+        yield _labelled("kvstore_key_held_seconds", "Time a key was throttled for exceeding its share.", ("key",),
                         [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
         watches, lagging = node.watchers()
         yield _gauge("kvstore_watches", "Watches on this node.", watches)
-        yield _gauge("kvstore_watches_lagging", "Watches that do not have all events yet.", lagging)
+        yield _gauge("kvstore_watches_lagging", "Watches that are behind or paused.", lagging)
         state = node.state()
         sizes = [((what,), int(state[f"{what}_bytes"])) for what in ("records", "history")]
-        yield _labelled("kvstore_size_bytes", "Size of the records, and of the kept history.", ("of",), sizes)
+        yield _labelled("kvstore_size_bytes", "Size of the records and of the retained history.", ("of",), sizes)
         for name in ("sessions", "leases", "compacted_revision"):
             yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
         for name, number in node.statistics().items():
@@ -150,7 +150,7 @@ class NodeCollector:
         if left_s is not None:
             yield _gauge(
                 "kvstore_certificate_expiry_seconds",
-                "The time until this node's certificate, or a CA above it, expires.",
+                "Time until this node's certificate or one of its CAs expires.",
                 left_s,
             )
         stats = node.listener_stats()
@@ -159,19 +159,19 @@ class NodeCollector:
 
 
 def _listener(stats: NativeStats) -> Iterator[Any]:
-    yield _gauge("kvstore_connections", "Open connections of clients.", stats.connections)
-    yield _gauge("kvstore_connections_plain", "Open connections of clients that do not use TLS.", stats.plain)
-    yield _counter("kvstore_connections_accepted", "Connections that were accepted.", stats.accepted)
-    yield _counter("kvstore_connections_refused_full", "Connections closed because there were too many.",
+    yield _gauge("kvstore_connections", "Open client connections.", stats.connections)
+    yield _gauge("kvstore_connections_plain", "Open client connections without TLS.", stats.plain)
+    yield _counter("kvstore_connections_accepted", "Accepted connections.", stats.accepted)
+    yield _counter("kvstore_connections_refused_full", "Connections closed because of the connection limit.",
                    stats.refused_full)  # fmt: skip
-    yield _counter("kvstore_connections_throttled", "How often a connection began to send more than its rate.",
+    yield _counter("kvstore_connections_throttled", "Times a connection hit the rate limit.",
                    stats.throttled)  # fmt: skip
-    yield _counter("kvstore_connections_closed_slow", "Connections closed because they read too little.",
+    yield _counter("kvstore_connections_closed_slow", "Connections closed for reading too slowly.",
                    stats.closed_slow)  # fmt: skip
     responses = [((kind, outcome), count) for kind, outcome, count in stats.responses]
     yield _labelled("kvstore_requests", "Completed requests, by kind and outcome.", ("kind", "outcome"), responses,
                     CounterMetricFamily)  # fmt: skip
-    yield _labelled("kvstore_refused_input", "Connections closed for what they sent, by reason.", ("reason",),
+    yield _labelled("kvstore_refused_input", "Connections closed for invalid input, by reason.", ("reason",),
                     [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Keeps the last lines of a node's log in memory, for `Client.report`."""
+"""Keeps a node's most recent log lines in memory, for `Client.report`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 from kvstore.protocol.model import NodeEvent
 from kvstore.system.env import Clock, Log
 
-# More than a person reads. With the longest details they take 100 KB, and fit into one response.
+# At most 100 KB in total, which fits in one response.
 EVENTS_MAX, _DETAIL_LENGTH_MAX = 200, 500
-# Clients and strangers cause these as often as they like. They would push out the elections.
+# Any client can trigger these at will, which would crowd out important events such as elections.
 _LEFT_OUT = frozenset({"connection_refused", "slow_connection_closed"})
 
 
 class RecentEvents:
-    """A `Log` that passes each line on to another one, and keeps it in `events`, the oldest first."""
+    """A `Log` wrapper that also records lines in `events`, oldest first."""
 
     def __init__(self, log: Log, clock: Clock) -> None:
         self._log = log
@@ -37,5 +37,5 @@ class RecentEvents:
     def _keep(self, level: str, event: str, fields: dict[str, Any]) -> None:
         if event not in _LEFT_OUT:
             detail = ", ".join(f"{name}: {value}" for name, value in fields.items())[:_DETAIL_LENGTH_MAX]
-            detail = detail.encode(errors="replace").decode()  # the name of a file need not be valid Unicode
+            detail = detail.encode(errors="replace").decode()  # file names may not be valid Unicode
             self.events.append(NodeEvent(self._clock.wall_ms(), level, event, detail))
