@@ -370,14 +370,14 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
 
     Then use the printed URL to create a permanent key, and remove this one.
     """
-    from kvstore.server.access.admin_keys import order
+    from kvstore.server.access.admin_keys import write_rescue_file
     from kvstore.system.env import SystemClock, SystemFiles
 
     name, secret = f"rescue-{secrets.token_hex(3)}", new_secret()
     if not SystemFiles().exists(f"{data_dir}/META"):
         raise click.UsageError(f"{data_dir} is not a node's data directory")
     try:
-        order(SystemFiles(), data_dir, name, hash_of(secret), SystemClock.wall_ms())
+        write_rescue_file(SystemFiles(), data_dir, name, hash_of(secret), SystemClock.wall_ms())
     except OSError as error:
         raise click.ClickException(f"cannot write to {data_dir}: {error}") from error
     _show_secret(parse_cluster(connection.endpoints), name, secret, output)

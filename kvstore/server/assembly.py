@@ -38,7 +38,7 @@ def build_node(
     options: ServerOptions, env: Environment, log: Log, open_storage: OpenStorage | None = None
 ) -> ServerNode:
     """Build a node without starting it. `open_storage` defaults to RocksDB."""
-    opening = open_storage or partial(RocksStorage, open_files_max=env.shares.state_files)
+    storage_factory = open_storage or partial(RocksStorage, open_files_max=env.shares.state_files)
 
     def open_raft(options: ServerOptions, env: Environment, data_dir: str, log: Log) -> RaftNode:
         config = RaftConfig(
@@ -55,7 +55,7 @@ def build_node(
             version=versions.VERSION,
         )
         scrub_ms = math.ceil(options.scrub_interval_s * 1000)
-        machine_at = partial(open_machine, opening, retention=options.retention, scrub_ms=scrub_ms)
-        return RaftNode(config, env, data_dir, machine_at, log, partial(open_read_only, opening))
+        machine_factory = partial(open_machine, storage_factory, retention=options.retention, scrub_ms=scrub_ms)
+        return RaftNode(config, env, data_dir, machine_factory, log, partial(open_read_only, storage_factory))
 
-    return ServerNode(options, env, log, open_raft, opening)
+    return ServerNode(options, env, log, open_raft, storage_factory)

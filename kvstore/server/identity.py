@@ -38,12 +38,12 @@ ANCESTORS_MAX = 64
 # Placeholder cluster id that prevents a node from starting in a partly restored directory.
 UNFINISHED = "unfinished-restore"
 # Entries that may exist before the first start writes `META`. `lost+found` is created by the file system.
-_BEFORE_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
-_BEFORE_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
+_ALLOWED_WITHOUT_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
+_ALLOWED_WITHOUT_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
 # The first segment starts small because Raft reads it before extending it, and reading a full segment takes 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
-_OF_CONSENSUS = {
+_RAFT_FILE_PATTERNS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
     "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint|damaged)-[0-9]+|damaged-files|DAMAGED|repair|room\.tmp"),
 }
@@ -87,12 +87,14 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
         first_members: tuple[Member, ...] = (),
     ) -> Meta:
         meta = Meta(DATA_FORMAT, name, cluster_id, "", ancestors[:ANCESTORS_MAX], founders, first_members)
-        return msgspec.structs.replace(meta, checksum=meta.right_checksum)
+        return msgspec.structs.replace(meta, checksum=meta.expected_checksum)
 
     @property
-    def right_checksum(self) -> str:
-        more = (self.ancestors, self.founders, self.first_members)
-        covered = f"{self.format} {self.name} {self.cluster_id}".encode() + msgspec.json.encode(more) * any(more)
+    def expected_checksum(self) -> str:
+        optional_fields = (self.ancestors, self.founders, self.first_members)
+        covered = f"{self.format} {self.name} {self.cluster_id}".encode() + msgspec.json.encode(optional_fields) * any(
+            optional_fields
+        )
         return f"{google_crc32c.value(covered):08x}"
 
     @property
@@ -114,20 +116,22 @@ def read_meta(files: Files, path: str) -> Meta:
     meta_path = f"{path}/META"
     try:
         raw = files.read(meta_path)
-        found = msgspec.json.decode(raw, type=dict[str, object]).get("format")
-        if isinstance(found, int) and found > DATA_FORMAT:
+        data_format = msgspec.json.decode(raw, type=dict[str, object]).get("format")
+        if isinstance(data_format, int) and data_format > DATA_FORMAT:
             raise StartupError(
-                f"{path} was written by a newer version (format {found}; this version supports {DATA_FORMAT}): start "
+                f"{path} was written by a newer version (format {data_format}; this version supports {DATA_FORMAT}): start "
                 "it with that version or a later one",
                 code="data_format_newer",
             )
         meta = msgspec.json.decode(raw, type=Meta)
-        if meta.checksum != meta.right_checksum:
+        if meta.checksum != meta.expected_checksum:
             raise ValueError("checksum mismatch")
         return meta
     except (OSError, ValueError) as error:
-        if lack := lacked_by(error):
-            raise StartupError(f"{meta_path} cannot be read ({error}): free some {lack}, then start again") from error
+        if resource := lacked_by(error):
+            raise StartupError(
+                f"{meta_path} cannot be read ({error}): free some {resource}, then start again"
+            ) from error
         retry = "Start the node again, and continue with the following only if the error persists. " * is_io_error(
             str(error)
         )
@@ -139,7 +143,7 @@ def read_meta(files: Files, path: str) -> Meta:
         ) from error
 
 
-def meta_of(files: Files, path: str) -> Meta | None:
+def read_meta_if_exists(files: Files, path: str) -> Meta | None:
     return read_meta(files, path) if files.exists(f"{path}/META") else None
 
 
@@ -147,10 +151,10 @@ def _unknown_files(files: Files, path: str) -> list[str]:
     """Return the files that a node's first start would not have created, or an empty list if `META` exists."""
     if files.exists(f"{path}/META"):
         return []
-    found = [name for name in files.list_dir(path) if name not in _BEFORE_META]
-    for part, known in _OF_CONSENSUS.items():
-        found += [f"{part}/{name}" for name in files.list_dir(f"{path}/{part}") if not known.fullmatch(name)]
-    return found
+    unknown = [name for name in files.list_dir(path) if name not in _ALLOWED_WITHOUT_META]
+    for subdir, pattern in _RAFT_FILE_PATTERNS.items():
+        unknown += [f"{subdir}/{name}" for name in files.list_dir(f"{path}/{subdir}") if not pattern.fullmatch(name)]
+    return unknown
 
 
 class DataDirectory:
@@ -175,14 +179,14 @@ class DataDirectory:
             # Sync new directories so that they survive a power loss. Sync `path` even if it exists, because a killed
             # process may have left it unsynced, but skip its parent in that case: we may lack permission to open it.
             missing: list[str] = []
-            above = path
-            while not files.is_dir(above) and above != _parent(above):
-                missing.append(above)
-                above = _parent(above)
+            ancestor = path
+            while not files.is_dir(ancestor) and ancestor != _parent(ancestor):
+                missing.append(ancestor)
+                ancestor = _parent(ancestor)
             if missing:
                 files.make_dirs(path)
-            for made in missing:
-                files.sync_dir(_parent(made))
+            for created in missing:
+                files.sync_dir(_parent(created))
             files.sync_dir(path)
             release = files.lock(f"{path}/LOCK")
         except OSError as error:
@@ -205,7 +209,7 @@ class DataDirectory:
         Raises `StartupError` with `data_format_newer`, `state_damaged`, `data_dir_mismatch` (a different node or
         cluster) or `wal_damaged` (the log is missing).
         """
-        meta = meta_of(self._files, self.path)
+        meta = read_meta_if_exists(self._files, self.path)
         if meta is None:
             return None
         recorded = meta.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
@@ -249,7 +253,7 @@ class DataDirectory:
     def has_log(self) -> bool:
         return any(_SEGMENT.fullmatch(name) for name in self._files.list_dir(f"{self.path}/wal"))
 
-    def first_log(self, chance: RandomSource, *, may_have_data: bool = False) -> str:
+    def ensure_log(self, rng: RandomSource, *, may_have_data: bool = False) -> str:
         """Create the log of a node that is not yet in a cluster, unless it exists, and return the node id.
 
         Raises OSError, or `StartupError(state_damaged)` if the directory contains data but no `META`. Such a node must
@@ -262,7 +266,7 @@ class DataDirectory:
             if may_have_data or wal.last_index <= 1:  # a new log contains one entry
                 return wal.node_id
         elif may_have_data or not StateDirectory(files, f"{self.path}/state").found():
-            node_id = f"{chance.getrandbits(64):016x}"
+            node_id = f"{rng.getrandbits(64):016x}"
             Wal.open(files, f"{self.path}/wal", node_id=node_id, segment_bytes=_FIRST_SEGMENT_BYTES).release()
             return node_id
         raise StartupError(

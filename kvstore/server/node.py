@@ -59,17 +59,17 @@ from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
 from kvstore.server.listeners.relay import Relay
 from kvstore.server.reads.long_reads import Job
-from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.reads.reads import PendingRead, Reads
 from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
 from kvstore.server.requests.replies import (
     ClientConnection,
     Reply,
-    not_leading,
-    refusal,
-    shutting_down,
-    starting,
-    unreadable,
+    error_response,
+    not_leader_error,
+    read_error,
+    shutdown_error,
+    starting_error,
 )
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.scrub import Scrub
@@ -188,7 +188,7 @@ class ServerNode:
         self._log_clock: LogClock
         self._command_clock: CommandClock
         self._batcher: Batcher
-        self._screening: AdmissionControl
+        self._admission: AdmissionControl
         self._intents: WriteIntents
         self._reads: Reads
         self._read_only: ReadOnlyWrites
@@ -205,7 +205,7 @@ class ServerNode:
         self.leader_changes = 0
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.on_recovered: Callable[[], None] = lambda: None
-        self._recovery = Recovery(env, self._log, self._probe_room, self._reopen, self._gave_up)
+        self._recovery = Recovery(env, self._log, self._probe_resources, self._reopen, self._on_recovery_failed)
         self._lost: KvError | None = None  # set if the log and state could not be reopened
 
     # --- start and stop -----------------------------------------------------------------------------------------------
@@ -246,9 +246,9 @@ class ServerNode:
         meta = self._directory.check(options.name, options.cluster_id, options.founding_id)
         if meta is not None:
             upgrade(self._env.files, self._open_storage, self._directory, meta)
-        joins = meta is None and bool(options.cluster_id)
-        if joins:
-            self._directory.first_log(self._env.rng)
+        is_joining = meta is None and bool(options.cluster_id)
+        if is_joining:
+            self._directory.ensure_log(self._env.rng)
             meta = Meta.of(options.name, options.cluster_id, options.ancestors)
         elif meta is None or not meta.is_bootstrapped:
             meta = await self._bootstrap_cluster(meta)
@@ -259,9 +259,9 @@ class ServerNode:
         try:
             self._assemble()
             self._access = self.machine.access
-            self._refuse_revoked()
+            self._apply_revocations()
             await self._open_listeners()
-            if joins:
+            if is_joining:
                 self._directory.claim(meta)
         except BaseException:
             await self._recovery.stop()
@@ -274,8 +274,10 @@ class ServerNode:
         raft = self._open_raft(self.options, env, data_dir, self._log)
         damage, self._damage = self._damage, None
         if damage is not None and damage.replacement:
-            kept = StateDirectory(env.files, f"{data_dir}/state").replace_damaged(damage.replacement, damage.damage)
-            self._log.warning("the state is repaired", damaged_files=kept)
+            damaged_files = StateDirectory(env.files, f"{data_dir}/state").replace_damaged(
+                damage.replacement, damage.damage
+            )
+            self._log.warning("the state is repaired", damaged_files=damaged_files)
         elif damage is not None:
             await self._repair(raft, damage.damage, self._failed_index + 1)
         while True:  # `Repair` gives up after `REPAIRS_MAX`, and waits between attempts after an I/O error
@@ -316,23 +318,23 @@ class ServerNode:
         options = self.options
         if restored is None and not options.founding_id:
             if self._directory.has_log:
-                self._directory.first_log(self._env.rng)  # raises if the directory contains data but no META
+                self._directory.ensure_log(self._env.rng)  # raises if the directory contains data but no META
             raise StartupError(
                 f"{options.data_dir} is new and does not belong to a cluster yet: pass --peers and --cluster-token to "
                 "start a cluster, or use `kvstore join` to join one"
             )
-        founding, members, ancestors = options.founding_id, options.members, options.ancestors
+        founding_id, members, ancestors = options.founding_id, options.members, options.ancestors
         if restored is not None:
-            founding, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
-            moved = {member.name: member for member in options.members}
-            members = tuple(moved.get(member.name, member) for member in restored.first_members)
+            founding_id, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
+            configured = {member.name: member for member in options.members}
+            members = tuple(configured.get(member.name, member) for member in restored.first_members)
         # Existing data is safe if all members restored the same backup, or if no other member could overwrite it.
-        node_id = self._directory.first_log(self._env.rng, may_have_data=restored is not None or len(members) == 1)
-        own = model.Member(options.name, "", "", node_id, True)
-        self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
+        node_id = self._directory.ensure_log(self._env.rng, may_have_data=restored is not None or len(members) == 1)
+        local_member = model.Member(options.name, "", "", node_id, True)
+        self.bootstrap = Bootstrap(self._env, self._log, founding_id, local_member, members, options.peer_listen)
         await self._open_listeners()
         founders = await self.bootstrap.wait()
-        meta = Meta.of(options.name, derive_cluster_id(founding, founders), ancestors, founders)
+        meta = Meta.of(options.name, derive_cluster_id(founding_id, founders), ancestors, founders)
         self._directory.claim(meta)
         self.bootstrap = None
         self._log.info("the cluster is bootstrapped", cluster_id=meta.cluster_id)
@@ -353,16 +355,16 @@ class ServerNode:
         self._maintenance.stop()
         self._scrub.stop()
         self._watches.stop()
-        self._intents.release_all(shutting_down())
-        await self._within(DRAIN_S, self._batcher.stop)
+        self._intents.release_all(shutdown_error())
+        await self._run_with_timeout(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
         await self._raft.stop()
         self._directory.check(self.options.name, self.options.cluster_id)
         self._raft = await self._start_raft()
         self._assemble()
-        self._applied()  # the repaired state may revoke permissions, and there may be no further entry to apply
-        self._backpressure(False)
+        self._on_applied()  # the repaired state may revoke permissions, and there may be no further entry to apply
+        self._set_backpressure(False)
         if not self._stopped:
             self._serve()
             self.on_recovered()
@@ -382,12 +384,12 @@ class ServerNode:
         self._maintenance.stop()
         self._scrub.stop()
         self._watches.stop()
-        self._intents.release_all(shutting_down())
+        self._intents.release_all(shutdown_error())
         if self.listener is not None:
             self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
-            await self._within(TRANSFER_S, lambda done: self._raft.transfer("", self._log_transfer(done)))
-        await self._within(DRAIN_S, self._batcher.stop)
+            await self._run_with_timeout(TRANSFER_S, lambda done: self._raft.transfer("", self._log_transfer(done)))
+        await self._run_with_timeout(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
         await self._close_listeners()
@@ -409,7 +411,7 @@ class ServerNode:
         """Respond to `frame` through `reply`, exactly once. Invalid requests never raise."""
         kind = type(frame)
         if not self._running:
-            reply(self._failure(frame.id, self._not_running()))
+            reply(self._failure(frame.id, self._unavailable_error()))
         elif kind is codec.Write:
             self._write(cast(codec.Write, frame), reply, connection)
         elif kind is codec.Read:
@@ -419,13 +421,13 @@ class ServerNode:
         elif isinstance(frame, (codec.Watch, codec.WatchCredit, codec.WatchCancel)):
             self._watch(frame, reply, connection)
         elif isinstance(frame, codec.Hello):
-            self._greet(frame, reply, connection)
+            self._handle_hello(frame, reply, connection)
         elif isinstance(frame, codec.StatusRequest):
-            self._tell_status(frame, reply, NOBODY if connection is None else connection.actor)
+            self._send_status(frame, reply, NOBODY if connection is None else connection.actor)
         elif isinstance(frame, codec.Relayed):
-            self._relay.pass_on(frame, reply, connection)
+            self._relay.forward(frame, reply, connection)
         else:
-            self._execute_other(frame, reply, NOBODY if connection is None else connection.actor)
+            self._handle_admin(frame, reply, NOBODY if connection is None else connection.actor)
 
     def caller(self, connection: ClientConnection | None) -> int:
         """Return the caller whose fair share the connection counts towards (`kvstore/shares.py`)."""
@@ -478,42 +480,44 @@ class ServerNode:
         """Return the alarms to report while the node is awaiting repair and `status` is unavailable."""
         return (f"{STATE_DAMAGED}:{self.options.name}",) * (self.repair is not None)
 
-    def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
+    def _send_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
         """Respond with the status, which clients need to find the leader. Only admins see peer addresses and ids."""
-        rights = self.machine.access.rights(actor)
+        permissions = self.machine.access.rights(actor)
         try:
-            if rights is None:
+            if permissions is None:
                 raise key_revoked()
             if frame.digest:
-                rights.check_read(b"", b"")
+                permissions.check_read(b"", b"")
         except Refused as error:
-            reply(refusal(frame.id, error))
+            reply(error_response(frame.id, error))
             return
 
-        def tell() -> None:
+        def respond() -> None:
             while frame.digest and self.machine.is_applying and pause():
                 pass  # the digest must not include a partly applied entry
             try:
                 status = self.status(digest=frame.digest)
             except OSError as error:
-                reply(self._failure(frame.id, unreadable(error)))
+                reply(self._failure(frame.id, read_error(error)))
                 return
-            if not rights.is_admin:
-                members = tuple(msgspec.structs.replace(one, peer_address="", node_id="") for one in status.members)
+            if not permissions.is_admin:
+                members = tuple(
+                    msgspec.structs.replace(member, peer_address="", node_id="") for member in status.members
+                )
                 status = msgspec.structs.replace(status, members=members, node_id="")
             reply(codec.StatusAnswer(frame.id, status))
 
         if frame.digest:
-            job = Job(tell, lambda error: reply(self._failure(frame.id, error)), True, self._access.account(actor))
-            self._reads.long.run(actor, job)
+            job = Job(respond, lambda error: reply(self._failure(frame.id, error)), True, self._access.account(actor))
+            self._reads.long_reads.run(actor, job)
         else:
-            tell()
+            respond()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
         """Validate a write and submit it to the log."""
         raft, actor = self._raft, NOBODY if connection is None else connection.actor
         if not raft.is_leader:
-            reply(self._failure(frame.id, not_leading(raft)))
+            reply(self._failure(frame.id, not_leader_error(raft)))
             return
         try:
             mutation = codec.decode_mutation(frame.request)
@@ -530,15 +534,15 @@ class ServerNode:
                 self.machine.check_readable(mutation)
         except Refused as error:
             # An earlier attempt may have succeeded, say before the quota was exceeded. If so, replay its response.
-            kept = self.machine.kept_response(frame, actor)
-            reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
+            cached = self.machine.kept_response(frame, actor)
+            reply(error_response(frame.id, error) if cached is None else codec.Answer(frame.id, msgspec.Raw(cached)))
             return
         except (Unavailable, OSError) as error:
-            reply(self._failure(frame.id, error if isinstance(error, Unavailable) else unreadable(error)))
+            reply(self._failure(frame.id, error if isinstance(error, Unavailable) else read_error(error)))
             return
         if type(mutation) is not model.Put and self._read_only.only_reads(mutation, actor):
             caller, account = self.caller(connection), self.account(connection)
-            read = Waiting(frame.id, cast(model.Read, mutation), reply, connection, caller, account)
+            read = PendingRead(frame.id, cast(model.Read, mutation), reply, connection, caller, account)
             self._read_only.serve(frame, actor, read)
             return
         if self._intents.granted:
@@ -554,7 +558,7 @@ class ServerNode:
         if self._access.caller(actor) == ADMINS:
             self._batcher.submit(frame, mutation, reply, actor, self._access.account(actor))
         else:
-            self._screening.submit(frame, mutation, reply, actor)
+            self._admission.submit(frame, mutation, reply, actor)
 
     def _check_or_rewrite(self, mutation: model.Mutation, actor: int) -> model.Mutation:
         """Check a compaction, or stamp a `NoteBackup` with this node's time.
@@ -563,9 +567,11 @@ class ServerNode:
         request.
         """
         if isinstance(mutation, model.Compact):
-            if self._access.caller(actor) == ADMINS and self._reads.followers.hold_back(mutation.revision):
-                why = "a backup follower has not saved these revisions yet; try again in a moment"
-                raise Refused(why, code="backup_behind")
+            if self._access.caller(actor) == ADMINS and self._reads.followers.should_delay_compaction(
+                mutation.revision
+            ):
+                message = "a backup follower has not saved these revisions yet; try again in a moment"
+                raise Refused(message, code="backup_behind")
             return mutation
         if not isinstance(mutation, model.NoteBackup):
             raise Refused("only the leader itself may propose this")
@@ -578,15 +584,15 @@ class ServerNode:
             if frame.level not in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
                 raise Refused(f"unknown read level {frame.level}")
         except Refused as error:
-            reply(refusal(frame.id, error))
+            reply(error_response(frame.id, error))
             return
         if type(request) is model.ReadChanges:
             if not self._raft.is_leader:
-                reply(self._failure(frame.id, not_leading(self._raft)))
+                reply(self._failure(frame.id, not_leader_error(self._raft)))
                 return
             if self.machine.refusal(request, NOBODY if connection is None else connection.actor) is None:
                 self.time.refund_changes(self.account(connection))
-        read = Waiting(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
+        read = PendingRead(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
         elif type(request) is not model.RunCommands or not self._intents.delays_read(
@@ -598,7 +604,7 @@ class ServerNode:
         if self._raft.is_leader:
             self._intents.handle(frame, reply, connection)
         else:
-            reply(self._failure(frame.id, not_leading(self._raft)))
+            reply(self._failure(frame.id, not_leader_error(self._raft)))
 
     def _watch(
         self,
@@ -607,7 +613,7 @@ class ServerNode:
         connection: ClientConnection | None,
     ) -> None:
         if connection is None:
-            reply(refusal(frame.id, Refused("a watch requires a connection")))
+            reply(error_response(frame.id, Refused("a watch requires a connection")))
         elif isinstance(frame, codec.Watch):
             self._watches.open(frame, reply, connection)
         elif isinstance(frame, codec.WatchCredit):
@@ -615,36 +621,40 @@ class ServerNode:
         else:
             self._watches.cancel(frame, connection)
 
-    def _greet(self, hello: codec.Hello, reply: Reply, connection: ClientConnection | None) -> None:
-        own, tls = self.options.cluster_id, self._env.tls
+    def _handle_hello(self, hello: codec.Hello, reply: Reply, connection: ClientConnection | None) -> None:
+        cluster_id, tls = self.options.cluster_id, self._env.tls
 
-        def admitted(error: KvError | None) -> None:
+        def respond(error: KvError | None) -> None:
             if error is not None:
                 reply(self._failure(0, error))
             else:
                 welcome = codec.Welcome(
-                    hello.id, codec.PROTOCOL_VERSION, own, self.options.name, self._leader_address()
+                    hello.id, codec.PROTOCOL_VERSION, cluster_id, self.options.name, self._leader_address()
                 )
                 reply(welcome)
 
-        needs_proof = tls is not None and not tls.accepts_plain and not hello.name
-        if needs_proof and connection is not None and not (connection.certificate and connection.certificate.name):
+        needs_certificate = tls is not None and not tls.accepts_plain and not hello.name
+        if (
+            needs_certificate
+            and connection is not None
+            and not (connection.certificate and connection.certificate.name)
+        ):
             message = (
                 "this node requires a client certificate or an access key. Create a certificate with `kvstore certs "
                 "client NAME`, and pass it as in kvstore://host:port?ca=ca.pem&certificate=NAME.pem"
             )
-            admitted(Refused(message, code="certificate_missing"))
+            respond(Refused(message, code="certificate_missing"))
         elif hello.protocol != codec.PROTOCOL_VERSION:
-            admitted(codec.other_protocol(hello.protocol))
-        elif hello.cluster_id and hello.cluster_id != own:
-            message = f"this is cluster {own}, not {hello.cluster_id}; check the endpoints"
-            admitted(Refused(message, code="wrong_cluster"))
+            respond(codec.other_protocol(hello.protocol))
+        elif hello.cluster_id and hello.cluster_id != cluster_id:
+            message = f"this is cluster {cluster_id}, not {hello.cluster_id}; check the endpoints"
+            respond(Refused(message, code="wrong_cluster"))
         elif connection is None:
-            admitted(None)  # without a connection, requests are anonymous
+            respond(None)  # without a connection, requests are anonymous
         else:
-            self._authenticator.admit(hello, connection, admitted)
+            self._authenticator.admit(hello, connection, respond)
 
-    def _execute_other(self, frame: codec.ClientFrame, reply: Reply, actor: int) -> None:
+    def _handle_admin(self, frame: codec.ClientFrame, reply: Reply, actor: int) -> None:
         raft = self._raft
 
         def done(error: KvError | None) -> None:
@@ -653,23 +663,23 @@ class ServerNode:
             else:
                 reply(codec.AdminAnswer(frame.id, raft.members))
 
-        rights = self.machine.access.rights(actor)
+        permissions = self.machine.access.rights(actor)
         if not raft.is_leader:
-            done(not_leading(raft))
-        elif self._lags() or (
+            done(not_leader_error(raft))
+        elif self._is_catching_up() or (
             isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.raises_version
         ):
             why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
             done(Unavailable(why, code="membership_busy"))
-        elif rights is None or not rights.is_admin:
-            reply(refusal(frame.id, key_revoked() if rights is None else rights.needs_admin()))
+        elif permissions is None or not permissions.is_admin:
+            reply(error_response(frame.id, key_revoked() if permissions is None else permissions.needs_admin()))
         elif isinstance(frame, codec.MemberAdd):
             if frame.cluster_id != self.options.cluster_id:
                 message = f"this is cluster {self.options.cluster_id}, but the new node belongs to {frame.cluster_id}"
                 done(Refused(f"{message}; join with this cluster's token", code="wrong_cluster"))
                 return
-            new = model.Member(frame.name, frame.peer_address, frame.client_address, frame.node_id, voter=False)
-            raft.add_learner(new, done, version=self._batcher.entry_version)
+            learner = model.Member(frame.name, frame.peer_address, frame.client_address, frame.node_id, voter=False)
+            raft.add_learner(learner, done, version=self._batcher.entry_version)
         elif isinstance(frame, codec.MemberPromote):
             raft.promote(frame.name, done, version=self._batcher.entry_version)
         elif isinstance(frame, codec.MemberRemove):
@@ -678,7 +688,7 @@ class ServerNode:
             assert isinstance(frame, codec.TransferLeader), f"unexpected frame type {type(frame).__name__}"
             raft.transfer(frame.name, done)
 
-    def _lags(self) -> bool:
+    def _is_catching_up(self) -> bool:
         """Return whether entries committed in earlier terms may still be unapplied."""
         return self.machine.applied_term != self._raft.term
 
@@ -686,40 +696,42 @@ class ServerNode:
 
     def statistics(self) -> dict[str, float]:
         """Return the values for `metrics.STATISTICS`, omitting any that are unavailable."""
-        found: dict[str, float] = {"quota_bytes": self.options.quota_bytes, **self._raft.snapshot_statistics()}
-        found |= self.machine.backups.statistics(self._env.clock.wall_ms())
+        values: dict[str, float] = {"quota_bytes": self.options.quota_bytes, **self._raft.snapshot_statistics()}
+        values |= self.machine.backups.statistics(self._env.clock.wall_ms())
         if (memory_bytes := self._env.resident_bytes()) is not None:
-            found["memory_bytes"] = memory_bytes
+            values["memory_bytes"] = memory_bytes
         # If the disk has failed, still report the other values. The error itself appears in the status.
         with suppress(OSError):
-            found["disk_free_bytes"], found["disk_total_bytes"] = self._env.files.space(self.options.data_dir)
+            values["disk_free_bytes"], values["disk_total_bytes"] = self._env.files.space(self.options.data_dir)
         with suppress(OSError):
-            found |= self.machine.storage_statistics()
-        return found
+            values |= self.machine.storage_statistics()
+        return values
 
     def _report(self, actor: int) -> model.NodeReport:
         """Build the report for an authenticated client. Only admins see events, which reveal addresses and keys."""
         machine, now_ms, state = self.machine, self._env.clock.wall_ms(), self.state()
-        rights = machine.access.rights(actor)
-        assert rights is not None, "the read should already have been rejected"
-        found = self.statistics() | {"watches": self._watches.count}
-        found |= {name: int(state[name]) for name in ("records_bytes", "history_bytes", "sessions", "leases")}
+        permissions = machine.access.rights(actor)
+        assert permissions is not None, "the read should already have been rejected"
+        values = self.statistics() | {"watches": self._watches.count}
+        values |= {name: int(state[name]) for name in ("records_bytes", "history_bytes", "sessions", "leases")}
         for name, meter in (("commit", self._batcher.commit_times), ("fsync", self._raft.sync_times)):
-            found |= {f"{name}s_total": sum(meter.counts), f"{name}_seconds_total": meter.total_s}
+            values |= {f"{name}s_total": sum(meter.counts), f"{name}_seconds_total": meter.total_s}
         if (stats := self.listener_stats()) is not None:
-            found["connections"] = stats.connections
+            values["connections"] = stats.connections
             for kind in ("read", "write"):
-                found[f"{kind}s_total"] = sum(count for of, _, count in stats.responses if of == kind)
-        tells_problem = rights.reads.hold(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
+                values[f"{kind}s_total"] = sum(
+                    count for response_kind, _, count in stats.responses if response_kind == kind
+                )
+        show_backup_problem = permissions.reads.hold(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
         return model.NodeReport(
             name=self.options.name,
             clock_ms=now_ms,
-            statistics=found,
-            is_admin=rights.is_admin,
-            events=tuple(self._log.events) if rights.is_admin else (),
-            slowest=self._slow.seen_by(actor),
-            backup_problem=machine.backups.problem if tells_problem else "",
-            readable=rights.reads.prefixes,
+            statistics=values,
+            is_admin=permissions.is_admin,
+            events=tuple(self._log.events) if permissions.is_admin else (),
+            slowest=self._slow.visible_to(actor),
+            backup_problem=machine.backups.problem if show_backup_problem else "",
+            readable=permissions.reads.prefixes,
         )
 
     def queues(self) -> dict[str, int]:
@@ -738,11 +750,16 @@ class ServerNode:
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
         """Return the seconds used and the seconds spent waiting, by access key name."""
-        accounts, found = self.time.accounts, {}
+        accounts, times = self.time.accounts, {}
         for name, key in self._access.by_name.items():
-            if own := [accounts[one] for one in (key.number, keep_alive_account(key.number)) if one in accounts]:
-                found[name] = sum(one.used_s for one in own), sum(one.waited_s for one in own)
-        return found
+            if key_accounts := [
+                accounts[number] for number in (key.number, keep_alive_account(key.number)) if number in accounts
+            ]:
+                times[name] = (
+                    sum(account.used_s for account in key_accounts),
+                    sum(account.waited_s for account in key_accounts),
+                )
+        return times
 
     def proposed(self) -> tuple[int, int]:
         """Return the numbers of proposed entries and proposed requests."""
@@ -752,9 +769,9 @@ class ServerNode:
         """Return the numbers of open watches and lagging watches."""
         return self._watches.count, self._watches.lagging
 
-    def why_not_serving(self) -> str:
+    def unavailable_reason(self) -> str:
         """Return why this node is rejecting all requests, or "" if it is serving."""
-        return "" if self._running else self._not_running().message
+        return "" if self._running else self._unavailable_error().message
 
     def has_started(self) -> bool:
         """Return whether startup has completed, so that the log and state are available."""
@@ -763,9 +780,9 @@ class ServerNode:
     def state(self) -> dict[str, int | str]:
         return self.machine.describe(False)
 
-    def certificate_left_s(self) -> float | None:
+    def certificate_expires_in_s(self) -> float | None:
         """Return the seconds until the certificate or a CA in its chain expires, or None without TLS."""
-        return None if self._certificate is None else self._certificate.left_s
+        return None if self._certificate is None else self._certificate.expires_in_s
 
     def listener_stats(self) -> NativeStats | None:
         return None if self.listener is None else self.listener.stats()
@@ -778,10 +795,10 @@ class ServerNode:
         self._log_clock.forget_own()
         self._command_clock.leadership_changed()
         if leading:
-            self._reads.followers.began_to_lead()
-            self._maintenance.began_to_lead()
+            self._reads.followers.on_elected()
+            self._maintenance.on_elected()
         else:
-            self._intents.release_all(not_leading(self._raft))
+            self._intents.release_all(not_leader_error(self._raft))
         self._batcher.leadership_changed(leading)
 
     def _charge_entry(self, seconds: float, now: float) -> None:
@@ -796,7 +813,7 @@ class ServerNode:
             for (account, from_us), (_, to_us) in pairwise(charged_work):
                 self.time.charge_entry(account, seconds * (to_us - from_us) / charged_work[-1][1], now)
 
-    def _applied(self) -> None:
+    def _on_applied(self) -> None:
         machine, raft = self.machine, self._raft
         if machine.log_time_ms:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
@@ -813,15 +830,15 @@ class ServerNode:
     def _access_changed(self, access: Access) -> None:
         """Close the connections and watches of clients that have lost their access."""
         changed, self._access = access.changed_since(self._access), access
-        self._refuse_revoked()
+        self._apply_revocations()
         if not changed:
             return  # the state was replaced, but its keys are unchanged
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.listener is not None:
-            self.listener.dismiss(lambda actor: access.rights(actor) is not None, key_revoked())
+            self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked())
         self._watches.access_changed()
 
-    def _refuse_revoked(self) -> None:
+    def _apply_revocations(self) -> None:
         """Reject revoked certificates on all ports, and close their connections."""
         if self._env.tls is not None:
             self._env.tls.trust.set_revoked(self._access.revoked)
@@ -830,19 +847,19 @@ class ServerNode:
             except OSError as error:  # retried at the next start
                 self._log.error("failed to save the list of revoked certificates", error=str(error))
 
-    def _failed(self, error: KvError) -> None:
+    def _on_raft_failure(self, error: KvError) -> None:
         """Report that Raft has stopped, and start recovery if the cause was a storage failure."""
         self.on_fatal(error)
         if not isinstance(error, StorageFailure):
             return
-        has_recurred = self.machine.applied_index == self._failed_index and self._recovery.is_recent
+        has_recurred = self.machine.applied_index == self._failed_index and self._recovery.recovered_recently
         if not has_recurred:
             self._failed_index, self._failing_since = self.machine.applied_index, self._env.clock.monotonic()
         if isinstance(error, StateDamaged) and (has_recurred or error.replacement):
             self._damage = error
-        self._recovery.begin(at_once=isinstance(error, StateDamaged))
+        self._recovery.begin(immediately=isinstance(error, StateDamaged))
 
-    def _probe_room(self) -> None:
+    def _probe_resources(self) -> None:
         """Raise OSError if the condition that stopped the node persists. Runs in a thread."""
         if self._raft.is_syncing:
             raise TimeoutError("a log sync is still in progress")
@@ -850,7 +867,7 @@ class ServerNode:
         assert isinstance(failure, StorageFailure)
         check_headroom(self._env.files, self.options.data_dir, failure.room_bytes)
 
-    def _gave_up(self, error: KvError) -> None:
+    def _on_recovery_failed(self, error: KvError) -> None:
         """Record that the log and state cannot be reopened."""
         self._lost = error
         self.on_fatal(error)
@@ -859,7 +876,7 @@ class ServerNode:
 
     def _check_listeners(self) -> None:
         options = self.options
-        for what, address in (
+        for kind, address in (
             ("peers", options.peer_listen),
             ("clients", options.client_listen),
             ("http", options.http_listen),
@@ -870,7 +887,7 @@ class ServerNode:
                 self._log.warning(
                     "insecure_listener",
                     address=address,
-                    of=what,
+                    of=kind,
                     message="anyone who can reach this address can read and change everything",
                 )
             elif options.certificates is None:
@@ -893,11 +910,11 @@ class ServerNode:
             self._log_clock,
             self._command_clock,
             self._failure,
-            self._backpressure,
+            self._set_backpressure,
             self._slow,
             self.time,
         )
-        self._screening = AdmissionControl(env, raft, lambda: self.machine, self._batcher, self._failure)
+        self._admission = AdmissionControl(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
             env,
             raft,
@@ -934,9 +951,9 @@ class ServerNode:
         self._quota.look()
         self._batcher.entry_version = self.machine.version
         raft.on_leadership = self._leadership_changed
-        raft.on_applied = self._applied
+        raft.on_applied = self._on_applied
         raft.on_entry = self._charge_entry
-        raft.on_fatal = self._failed
+        raft.on_fatal = self._on_raft_failure
 
     async def _open_listeners(self) -> None:
         if self.options.client_listen and self.listener is None:
@@ -962,13 +979,13 @@ class ServerNode:
     async def _close_listeners(self) -> None:
         if self.listener is not None:
             # The listener also has its own timeout, after which it aborts the connections.
-            await self._within(DRAIN_S, self.listener.close)
+            await self._run_with_timeout(DRAIN_S, self.listener.close)
         if self.http is not None:
             await self.http.stop()
 
-    def _not_running(self) -> Unavailable:
+    def _unavailable_error(self) -> Unavailable:
         if self._stopped:
-            return shutting_down()
+            return shutdown_error()
         if self._lost is not None:
             return Unavailable(self._lost.message, code="storage_failed")
         if self.repair is not None:
@@ -976,11 +993,11 @@ class ServerNode:
         if self.bootstrap is not None:
             return Unavailable(self.bootstrap.why_waiting)
         # During startup, the listeners open shortly before the directory is claimed.
-        return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
+        return starting_error() if not self._started or self._raft.failure is None else not_leader_error(self._raft)
 
-    def _backpressure(self, is_on: bool) -> None:
+    def _set_backpressure(self, enabled: bool) -> None:
         if self.listener is not None:
-            self.listener.set_backpressure(is_on)
+            self.listener.set_backpressure(enabled)
 
     def _leader_address(self) -> str:
         leader = self._raft.leader
@@ -994,22 +1011,22 @@ class ServerNode:
         return codec.Failure(request_id, error.code, error.message, leader)
 
     def _log_transfer(self, done: Callable[[], None]) -> Callable[[KvError | None], None]:
-        def transferred(error: KvError | None) -> None:
+        def on_transfer(error: KvError | None) -> None:
             if error is not None:
                 self._log.warning("leadership_transfer_failed", code=error.code, message=error.message)
             done()
 
-        return transferred
+        return on_transfer
 
-    async def _within(self, timeout_s: float, begin: Callable[[Callable[[], None]], None]) -> None:
+    async def _run_with_timeout(self, timeout_s: float, start: Callable[[Callable[[], None]], None]) -> None:
         """Call `start(done)`, and wait until `done()` is called or the timeout expires."""
-        over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done() -> None:
-            if not over.done():
-                over.set_result(None)
+            if not finished.done():
+                finished.set_result(None)
 
         timer = self._env.scheduler.call_later(timeout_s, done)
-        begin(done)
-        await over
+        start(done)
+        await finished
         timer.cancel()

@@ -59,7 +59,7 @@ class Restored(Struct, frozen=True):
 
 def restore(
     files: Files,
-    chance: RandomSource,
+    rng: RandomSource,
     open_storage: OpenStorage,
     file: BinaryIO | Replay,
     data_dir: str,
@@ -95,109 +95,107 @@ def restore(
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
-                filling, configuration = StateBuilder(storage), Configuration.of(members).encode()
+                writer, configuration = StateBuilder(storage), Configuration.of(members).encode()
                 if isinstance(file, Replay):
-                    restored = _fill_by_replay(filling, file, configuration, progress)
+                    restored = _load_replay(writer, file, configuration, progress)
                 else:
-                    restored = _fill(filling, backup.read_backup(file, trusted), configuration, progress)
-            founding = restored_bootstrap_hash(
+                    restored = _load_backup(writer, backup.read_backup(file, trusted), configuration, progress)
+            founding_id = restored_bootstrap_hash(
                 bootstrap_hash([member.name for member in members], token), restored.backup_sha256
             )
-            directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding, restored.ancestors, first_members=members))
-            _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
+            directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding_id, restored.ancestors, first_members=members))
+            _create_log(files, data_dir, f"{rng.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:
-            _empty(files, data_dir, error)
+            _undo_restore(files, data_dir, error)
             raise
     return restored
 
 
 def _check_empty(files: Files, data_dir: str) -> None:
-    found = [entry for entry in files.list_dir(data_dir) if entry not in ("LOCK", "lost+found")]
-    if set(found) <= {"META.tmp"}:  # a leftover that will be overwritten
+    entries = [entry for entry in files.list_dir(data_dir) if entry not in ("LOCK", "lost+found")]
+    if set(entries) <= {"META.tmp"}:  # a leftover that will be overwritten
         return
-    meta, what = _whose(files, data_dir), " and ".join(found)
-    if meta is None or not set(found) <= {"KEY", "META", "META.tmp", "state", "wal"}:
-        why = f"is not empty ({', '.join(found[:4])}): restore into a new directory"
+    meta, listing = _try_read_meta(files, data_dir), " and ".join(entries)
+    if meta is None or not set(entries) <= {"KEY", "META", "META.tmp", "state", "wal"}:
+        problem = f"is not empty ({', '.join(entries[:4])}): restore into a new directory"
     elif meta.cluster_id == UNFINISHED:
-        why = f"contains an interrupted restore: remove {what} from it, and try again"
+        problem = f"contains an interrupted restore: remove {listing} from it, and try again"
     else:
-        why = (
+        problem = (
             f"contains the data of node {meta.name} of cluster {meta.cluster_id}. If it was left by a restore that "
-            f"was killed, and no node has used it, remove {what} from it, and try again. Otherwise, restore into a "
+            f"was killed, and no node has used it, remove {listing} from it, and try again. Otherwise, restore into a "
             "new directory"
         )
-    raise StartupError(f"{data_dir} {why}; nothing was changed", code="data_dir_not_empty")
+    raise StartupError(f"{data_dir} {problem}; nothing was changed", code="data_dir_not_empty")
 
 
-def _whose(files: Files, data_dir: str) -> Meta | None:
+def _try_read_meta(files: Files, data_dir: str) -> Meta | None:
     try:
         return read_meta(files, data_dir)
     except StartupError:
         return None
 
 
-def _begin_log(files: Files, data_dir: str, node_id: str, index: int) -> None:
+def _create_log(files: Files, data_dir: str, node_id: str, index: int) -> None:
     with closing(Wal.open(files, f"{data_dir}/wal", node_id=node_id)) as wal:
         wal.reset(index, FIRST_TERM)
         wal.sync()
 
 
-def _empty(files: Files, data_dir: str, why: BaseException) -> None:
+def _undo_restore(files: Files, data_dir: str, cause: BaseException) -> None:
     """Remove the files of a failed restore, the log first and `META` last. Raises `StartupError`."""
     try:
-        for part in ("wal", "state"):
-            files.remove_tree(f"{data_dir}/{part}")
+        for name in ("wal", "state"):
+            files.remove_tree(f"{data_dir}/{name}")
         files.sync_dir(data_dir)
-        for part in ("META.tmp", "META"):
-            if files.exists(f"{data_dir}/{part}"):
-                files.remove(f"{data_dir}/{part}")
+        for name in ("META.tmp", "META"):
+            if files.exists(f"{data_dir}/{name}"):
+                files.remove(f"{data_dir}/{name}")
         files.sync_dir(data_dir)
     except OSError as error:
         raise StartupError(
-            f"the restore failed ({str(why) or type(why).__name__}), and its files could not be removed ({error}): "
+            f"the restore failed ({str(cause) or type(cause).__name__}), and its files could not be removed ({error}): "
             f"check the disk, remove META, state and wal from {data_dir}, and try again"
-        ) from why
+        ) from cause
 
 
 def _command_time(leapt_ms: int | None) -> object:
     return None if leapt_ms is None else EXTENSION.restored_time(leapt_ms)
 
 
-def _fill_by_replay(
-    filling: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]
-) -> Restored:
-    done = 0
+def _load_replay(writer: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
+    processed = 0
     with closing(replay.read()) as parts:
         for part in parts:
             if isinstance(part, tuple):
-                filling.add_renewals(part)
+                writer.add_renewals(part)
                 continue
-            filling.apply_changes(part.records, part.deleted)
-            done += len(part.records) + len(part.deleted)
-            if done % 1000 < len(part.records) + len(part.deleted):
-                progress(done)
-    hashed, renewals = filling.attach_leases()
-    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(done + steps))
+            writer.apply_changes(part.records, part.deleted)
+            processed += len(part.records) + len(part.deleted)
+            if processed % 1000 < len(part.records) + len(part.deleted):
+                progress(processed)
+    hasher, renewals = writer.attach_leases()
+    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(processed + steps))
     keys = access.keys(replay.log_time_ms)
-    filling.add_leases(leases, replay.log_time_ms)
+    writer.add_leases(leases, replay.log_time_ms)
     if keys:
-        filling.add_access_keys(keys)
+        writer.add_access_keys(keys)
     if access.revoked:
-        filling.add_revocations(access.revoked)
-    filling.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
+        writer.add_revocations(access.revoked)
+    writer.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
     # Hash the whole state, so that only members with identical data can form a cluster.
-    digest = hashed.digest()
+    digest = hasher.digest()
     revoked = sorted(access.revoked.items())
-    state = hashlib.sha256(
+    state_hash = hashlib.sha256(
         msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, keys, revoked))
     )
     if replay.leapt_ms is not None:
-        state.update(b"%d" % replay.leapt_ms)
+        state_hash.update(b"%d" % replay.leapt_ms)
     return Restored(
         replay.ancestors,
-        state.digest(),
+        state_hash.digest(),
         replay.revision,
-        hashed.count,
+        hasher.count,
         len(leases),
         digest,
         replay.log_time_ms,
@@ -208,8 +206,8 @@ def _fill_by_replay(
     )
 
 
-def _fill(
-    filling: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
+def _load_backup(
+    writer: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
 ) -> Restored:
     header: backup.Header | None = None
     access_keys: tuple[AccessKey, ...] = ()
@@ -222,17 +220,17 @@ def _fill(
         if isinstance(chunk, backup.Access):
             access_keys += chunk.keys
         elif isinstance(chunk, backup.Revoked):
-            filling.add_revocations(chunk.before_s)
+            writer.add_revocations(chunk.before_s)
         elif isinstance(chunk, backup.Records):
-            filling.add_records(chunk.records)
+            writer.add_records(chunk.records)
             records += len(chunk.records)
             progress(records)
         elif isinstance(chunk, backup.Leases):
-            filling.add_leases(chunk.leases, header.made_ms)
+            writer.add_leases(chunk.leases, header.made_ms)
         else:
             if access_keys:
-                filling.add_access_keys(access_keys)
-            filling.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
+                writer.add_access_keys(access_keys)
+            writer.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
             return Restored(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,
@@ -250,7 +248,7 @@ def _fill(
 
 
 @contextmanager
-def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
+def _open_log_and_state(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
     """Open and verify the state (read-only) and the log (writable)."""
     with open_checked(files, data_dir, partial(open_read_only, open_storage)) as (_, machine):
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index if machine else 0)
@@ -260,7 +258,7 @@ def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[
             wal.release()
 
 
-def _applied(machine: Machine | None) -> tuple[bytes, tuple[int, int]]:
+def _members_and_position(machine: Machine | None) -> tuple[bytes, tuple[int, int]]:
     """Return the state's encoded membership and its applied (term, index)."""
     return (b"", (0, 0)) if machine is None else (machine.members, (machine.applied_term, machine.applied_index))
 
@@ -275,7 +273,7 @@ class Recovered(Struct, frozen=True):
     lost_members: tuple[str, ...]
 
 
-def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
+def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
     """Turn the last survivor of a cluster into the sole member of a new one.
 
     Every entry in its log will be committed, even if it was never acknowledged, and entries held only by other nodes
@@ -289,27 +287,27 @@ def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_
         if meta is not None:
             upgrade(files, open_storage, directory, meta)
         ancestors = () if meta is None else meta.lineage  # without META, the original cluster is unknown
-        with _opened(files, open_storage, data_dir) as (wal, machine):
-            applied, applied_at = _applied(machine)
+        with _open_log_and_state(files, open_storage, data_dir) as (wal, machine):
+            applied_members, applied_at = _members_and_position(machine)
             if applied_at[1] and wal.term_at(applied_at[1]) != applied_at[0]:
                 wal.reset(applied_at[1], applied_at[0])
-            configuration, _ = newest_configuration(wal.entries, applied, applied_at, ())
-            own = configuration.get(name)
-            if own is None:
-                known = ", ".join(member.name for member in configuration.members) or "nobody"
+            configuration, _ = newest_configuration(wal.entries, applied_members, applied_at, ())
+            survivor = configuration.get(name)
+            if survivor is None:
+                member_names = ", ".join(member.name for member in configuration.members) or "nobody"
                 raise StartupError(
-                    f"{name} is not a member according to its own log, which lists {known}: recover another node",
+                    f"{name} is not a member according to its own log, which lists {member_names}: recover another node",
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, the node can neither talk to its old peers nor lead alone.
-            new_id = derive_cluster_id(
-                bootstrap_hash([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id]
-            )
+            new_id = derive_cluster_id(bootstrap_hash([name], f"recovered {rng.getrandbits(128):032x}"), [wal.node_id])
             directory.claim(Meta.of(name, new_id, ancestors))
-            alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
+            new_configuration = Configuration(
+                (Member(name, survivor.peer_address, survivor.client_address, wal.node_id, True),)
+            )
             wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
-            wal.append(bytes([EntryKind.DATA]) + _skipping_revisions(), wal.last_index + 1, wal.term)
-            wal.append(bytes([EntryKind.MEMBERS]) + alone.encode(), wal.last_index + 1, wal.term)
+            wal.append(bytes([EntryKind.DATA]) + _skip_revisions_payload(), wal.last_index + 1, wal.term)
+            wal.append(bytes([EntryKind.MEMBERS]) + new_configuration.encode(), wal.last_index + 1, wal.term)
             wal.sync()
             wal.close()
             last_index = wal.last_index
@@ -317,14 +315,18 @@ def recover(files: Files, chance: RandomSource, open_storage: OpenStorage, data_
     return Recovered(new_id, ancestors[0] if ancestors else "", last_index, lost)
 
 
-def _skipping_revisions() -> bytes:
+def _skip_revisions_payload() -> bytes:
     """Return the payload of a log entry that skips revisions."""
     item = codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(SkipRevisions())), NODE)
     return codec.encode_batch(0, [item], versions.OLDEST)
 
 
 def replay(
-    files: Files, open_storage: OpenStorage, data_dir: str, skipped: Collection[int], tell: Callable[[int, bool], None]
+    files: Files,
+    open_storage: OpenStorage,
+    data_dir: str,
+    skipped: Collection[int],
+    progress: Callable[[int, bool], None],
 ) -> None:
     """Apply the whole log except for the `skipped` entries, then clear it so that joining nodes never receive them.
 
@@ -339,13 +341,13 @@ def replay(
         closing(Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=machine.applied_index)) as wal,
     ):
         files.sync_dir(f"{data_dir}/state")
-        with_requests = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
-        if wrong := sorted(set(skipped) - with_requests):
+        data_indexes = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
+        if invalid := sorted(set(skipped) - data_indexes):
             raise Refused(
-                f"the log has no entry {wrong[0]} with requests; run the command again with a different index"
+                f"the log has no entry {invalid[0]} with requests; run the command again with a different index"
             )
         for payload, index, term in wal.entries[machine.applied_index + 1 - wal.first_index :]:
-            tell(index, index in skipped)
+            progress(index, index in skipped)
             try:
                 machine.apply(index, term, EntryKind.NOOP if index in skipped else payload[0], payload[1:])
             except (OSError, StartupError):
@@ -374,7 +376,7 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
                     machine.inspect(StateDirectory(files, f"{data_dir}/state").peek())
                 except StartupError as error:
                     state["damage"] = error.message
-            members, applied_at = _applied(machine)
+            members, applied_at = _members_and_position(machine)
             configuration, _ = newest_configuration(wal.entries, members, applied_at, ())
             log = {
                 "node_id": wal.node_id,

@@ -22,11 +22,11 @@ from kvstore.system.timing.countdown import Countdown
 
 # Probing is cheap, but recovery costs a log replay and possibly an election, so the interval doubles whenever the node
 # fails again soon after recovering.
-LOOK_S, LOOK_MAX_S = 1.0, 4.0
-SOON_S = 60.0
+PROBE_S, PROBE_MAX_S = 1.0, 4.0
+RECENT_S = 60.0
 # Errors worth retrying: another program may have taken the port in the meantime, name resolution may fail briefly, or
 # file descriptors may have run out again.
-_TRANSIENT = ("address_in_use", "startup_failed")
+_TRANSIENT_CODES = ("address_in_use", "startup_failed")
 
 
 class Recovery:
@@ -42,64 +42,66 @@ class Recovery:
         log: Log,
         probe: Callable[[], None],
         reopen: Callable[[], Awaitable[None]],
-        gave_up: Callable[[KvError], None],
+        on_failure: Callable[[KvError], None],
     ) -> None:
         self._env = env
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
         self._probe = probe
         self._reopen = reopen
-        self._gave_up = gave_up
-        self._wait_s = LOOK_S
-        self._came_back_at = -math.inf
+        self._on_failure = on_failure
+        self._wait_s = PROBE_S
+        self._recovered_at = -math.inf
         self._countdown = Countdown(env.scheduler.call_later)
-        self._reopening: asyncio.Task[None] | None = None
+        self._reopen_task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
     @property
-    def is_recent(self) -> bool:
+    def recovered_recently(self) -> bool:
         """Whether the node recovered within the last `RECENT_S`."""
-        return self._env.clock.monotonic() - self._came_back_at < SOON_S
+        return self._env.clock.monotonic() - self._recovered_at < RECENT_S
 
-    def begin(self, *, at_once: bool = False) -> None:
+    def begin(self, *, immediately: bool = False) -> None:
         """Start probing. With `immediately`, make the first attempt without waiting or probing."""
-        self._wait_s = min(2 * self._wait_s, LOOK_MAX_S) if self.is_recent else LOOK_S
-        self._probed(None, None) if at_once else self._wait()
+        self._wait_s = min(2 * self._wait_s, PROBE_MAX_S) if self.recovered_recently else PROBE_S
+        self._on_probe_done(None, None) if immediately else self._schedule_probe()
 
     async def stop(self) -> None:
         """Stop probing, and wait for any reopen in progress."""
         self._is_stopped = True
         self._countdown.stop()
-        if self._reopening is not None:
-            await asyncio.wait((self._reopening,))
+        if self._reopen_task is not None:
+            await asyncio.wait((self._reopen_task,))
 
-    def _wait(self) -> None:
+    def _schedule_probe(self) -> None:
         if not self._is_stopped:
-            self._countdown.start(self._wait_s, self._begin_probe)
+            self._countdown.start(self._wait_s, self._start_probe)
 
-    def _begin_probe(self) -> None:
-        self._env.scheduler.run_in_thread(self._probe, self._probed)
+    def _start_probe(self) -> None:
+        self._env.scheduler.run_in_thread(self._probe, self._on_probe_done)
 
-    def _probed(self, _result: None, error: BaseException | None) -> None:
+    def _on_probe_done(self, _result: None, error: BaseException | None) -> None:
         if self._is_stopped:
             return
         if error is None:
-            self._reopening = asyncio.get_running_loop().create_task(self._come_back())
+            self._reopen_task = asyncio.get_running_loop().create_task(self._recover())
         else:
             self._limited_log.warning("the node is waiting to recover", "waits", error=str(error))
-            self._wait()
+            self._schedule_probe()
 
-    async def _come_back(self) -> None:
+    async def _recover(self) -> None:
         try:
             await self._reopen()
         except (OSError, MemoryError, StartupError) as error:
-            has_transient_code = isinstance(error, StartupError) and error.code in _TRANSIENT
+            has_transient_code = isinstance(error, StartupError) and error.code in _TRANSIENT_CODES
             if lacked_by(error) or is_io_error(str(error)) or has_transient_code:
                 self._log.warning("the node could not recover yet", error=str(error))
-                self._wait()
+                self._schedule_probe()
             else:
-                self._gave_up(error if isinstance(error, KvError) else StartupError(f"cannot open the data: {error}"))
+                self._on_failure(
+                    error if isinstance(error, KvError) else StartupError(f"cannot open the data: {error}")
+                )
         except Exception as error:
-            self._gave_up(InternalError(f"unexpected error while reopening the data: {error!r}"))
+            self._on_failure(InternalError(f"unexpected error while reopening the data: {error!r}"))
         else:
-            self._came_back_at = self._env.clock.monotonic()
+            self._recovered_at = self._env.clock.monotonic()
             self._log.info("the node has recovered")

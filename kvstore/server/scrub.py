@@ -33,7 +33,7 @@ class Scrub:
     def stop(self) -> None:
         self._countdown.stop()
 
-    def _hash_page(self, hashed: PagedHash) -> None:
+    def _hash_page(self, hasher: PagedHash) -> None:
         scan, more = self._machine.scrub, None
         if scan is not None and scan.records.is_open:  # installing a snapshot closes the scan
             try:
@@ -46,14 +46,14 @@ class Scrub:
             self.start()
             return
         for record in records:
-            hashed.add(record)
+            hasher.add(record)
         if more:
-            self._countdown.start(PAGE_EVERY_S, self._hash_page, hashed)
+            self._countdown.start(PAGE_EVERY_S, self._hash_page, hasher)
             return
         scan.records.close()
         self._machine.scrub = None
-        self._raft.compare_digest(scan.index, hashed.digest() + scan.access_digest)
-        self._log.info("scrub has hashed all records", index=scan.index, records=hashed.count)
+        self._raft.compare_digest(scan.index, hasher.digest() + scan.access_digest)
+        self._log.info("scrub has hashed all records", index=scan.index, records=hasher.count)
         self._countdown.start(self._env.rng.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:

@@ -40,14 +40,14 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     if meta.format == DATA_FORMAT:
         return
     state_path, log_path = StateDirectory(files, f"{directory.path}/state").found(), f"{directory.path}/wal"
-    index, term = _applied(open_storage, state_path) if state_path else (0, 0)
+    index, term = _read_applied_position(open_storage, state_path) if state_path else (0, 0)
     log = Wal.open(files, log_path, node_id="", read_only=True)
     log.check_no_gap(index)
     # A log that lacks the state's last entry predates a snapshot, so its entries are obsolete.
-    is_continued = not index or log.term_at(index) == term
-    unapplied = [entry for entry in log.entries if entry[1] > index] if is_continued else []
+    log_matches_state = not index or log.term_at(index) == term
+    unapplied = [entry for entry in log.entries if entry[1] > index] if log_matches_state else []
     if any(payload[0] == EntryKind.DATA for payload, _, _ in unapplied):
-        raise _not_stopped_cleanly(directory.path, index, log.last_index)
+        raise _unclean_shutdown_error(directory.path, index, log.last_index)
     if index:
         log = Wal.open(files, log_path, node_id="")
         try:
@@ -65,7 +65,7 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     directory.claim(Meta.of(meta.name, meta.cluster_id, meta.ancestors, meta.founders, meta.first_members))
 
 
-def _applied(open_storage: OpenStorage, path: str) -> tuple[int, int]:
+def _read_applied_position(open_storage: OpenStorage, path: str) -> tuple[int, int]:
     """Return the index and term of the last applied entry, or (0, 0). Opens the state read-only."""
     with closing(open_storage(path, True)) as storage:
         encoded = storage.get(layout.M_POSITION)
@@ -78,7 +78,7 @@ def _applied(open_storage: OpenStorage, path: str) -> tuple[int, int]:
     return position.index, position.term
 
 
-def _not_stopped_cleanly(path: str, applied_index: int, last_index: int) -> StartupError:
+def _unclean_shutdown_error(path: str, applied_index: int, last_index: int) -> StartupError:
     return StartupError(
         f"{path} is from an earlier release and was not stopped cleanly: its log ends at entry {last_index}, and its "
         f"state at entry {applied_index}. This version cannot replay those entries; nothing was changed. Start the "

@@ -24,7 +24,7 @@ from kvstore.redis.gateway.commands import pubsub
 from kvstore.redis.gateway.connections.backend import Backend
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.server.telemetry.metrics import registry_of
+from kvstore.server.telemetry.metrics import create_registry
 from kvstore.server.writes import batcher
 from kvstore.system.timing.meters import Meter
 from kvstore.work import _JobGreenlet
@@ -176,7 +176,7 @@ def test_a_new_connection_or_leader_does_not_end_a_debt_and_keep_alives_do_not_w
         cluster.do(costly.keep_lease(lease))
     assert not held.done()
     cluster.until(held.done)
-    metrics = registry_of(cluster.nodes["n2"], MagicMock(lengths=Meter()))
+    metrics = create_registry(cluster.nodes["n2"], MagicMock(lengths=Meter()))
     busy, waited = (
         [metrics.get_sample_value(f"kvstore_key_{what}_seconds_total", {"key": key}) for key in ("costly", "other")]
         for what in ("busy", "held")

@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.cli import main as exit_codes
 from kvstore.protocol.model import NodeStatus, PeerStatus
 from kvstore.server.listeners.native import NativeStats
-from kvstore.server.telemetry.metrics import STATISTICS, registry_of
+from kvstore.server.telemetry.metrics import STATISTICS, create_registry
 from kvstore.system.pauses import LoopPauses
 from kvstore.system.timing.meters import Meter
 from services.__main__ import main as services
@@ -343,7 +343,7 @@ class Node:
     def statistics(self) -> dict[str, float]:
         return dict.fromkeys(STATISTICS, 1)
 
-    def certificate_left_s(self) -> float:
+    def certificate_expires_in_s(self) -> float:
         return 1.0
 
     def listener_stats(self) -> NativeStats:
@@ -364,7 +364,7 @@ def known_metrics() -> dict[str, set[str]]:
     lag.labels("orders")
     shop.register(stopped_metric())
     found: dict[str, set[str]] = {"up": set()}
-    for registry in (registry_of(cast(Any, Node()), LoopPauses(VirtualTime(), VirtualTime())), shop):
+    for registry in (create_registry(cast(Any, Node()), LoopPauses(VirtualTime(), VirtualTime())), shop):
         for family in registry.collect():
             for sample in family.samples:
                 found.setdefault(sample.name, set()).update(sample.labels)

@@ -31,7 +31,7 @@ from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, echo
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.server.identity import meta_of
+from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.files.private import check_private, private
 
@@ -100,7 +100,9 @@ class Supervisor:
         """The cluster id stored in the data directories. Empty until the cluster is bootstrapped."""
         for node in self._nodes:
             with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
-                if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_bootstrapped:
+                if (
+                    meta := read_meta_if_exists(SystemFiles(), str(node.data_dir))
+                ) is not None and meta.is_bootstrapped:
                     return meta.cluster_id
         return ""
 

@@ -19,7 +19,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, NodeStatus
 from kvstore.raft.model.members import Configuration
-from kvstore.server.identity import UNFINISHED, meta_of
+from kvstore.server.identity import UNFINISHED, read_meta_if_exists
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Log, SystemFiles
 
@@ -76,7 +76,7 @@ def _check_can_join(options: ServerOptions, status: NodeStatus) -> None:
     """Raise `KvError` if the cluster would reject this node, before its data directory is permanently claimed."""
     if status.members and not any(member.peer_address for member in status.members):
         raise Refused("a node can join only with the URL of an admin key: nothing was changed", code="access_denied")
-    meta = meta_of(SystemFiles(), options.data_dir)
+    meta = read_meta_if_exists(SystemFiles(), options.data_dir)
     if meta is None and _find_member(status.members, options.name) is not None:
         raise StartupError(
             f"the cluster already has a member {options.name}, and {options.data_dir} is not its directory: choose "

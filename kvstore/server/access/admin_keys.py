@@ -20,11 +20,11 @@ from kvstore.state.access.keys import Access
 from kvstore.system.env import Clock, Files, Log
 from kvstore.system.shortage import lacked_by
 
-ORDER_VALID_MS = 10 * 60 * 1000
+RESCUE_VALID_MS = 10 * 60 * 1000
 _FILE = "admin-key.json"
 
 
-class _Order(Struct, frozen=True):
+class _RescueFile(Struct, frozen=True):
     """The contents of the rescue file. `made_ms` is a Unix time in milliseconds, from the local clock."""
 
     name: str
@@ -32,36 +32,36 @@ class _Order(Struct, frozen=True):
     made_ms: int
 
 
-def order(files: Files, data_dir: str, name: str, sha256: bytes, made_ms: int) -> None:
+def write_rescue_file(files: Files, data_dir: str, name: str, sha256: bytes, made_ms: int) -> None:
     """Ask the node that uses `data_dir` to create an admin key. Raises OSError."""
-    files.replace(f"{data_dir}/{_FILE}", msgspec.json.encode(_Order(name, sha256.hex(), made_ms)))
+    files.replace(f"{data_dir}/{_FILE}", msgspec.json.encode(_RescueFile(name, sha256.hex(), made_ms)))
 
 
 class AdminKeys:
     """Determines whether the leader needs to create an admin key."""
 
-    def __init__(self, files: Files, clock: Clock, log: Log, data_dir: str, first: SetAccess | None) -> None:
+    def __init__(self, files: Files, clock: Clock, log: Log, data_dir: str, first_key: SetAccess | None) -> None:
         """`first_key` is the request that creates the first access key, or None for a cluster without keys."""
         self._files = files
         self._clock = clock
         self._log = log
         self._path = f"{data_dir}/{_FILE}"
-        self._first = first
+        self._first = first_key
 
-    def wanted(self, access: Access) -> SetAccess | None:
+    def pending_request(self, access: Access) -> SetAccess | None:
         """Return the request that creates an admin key, or None if no key is needed."""
         if access.is_open:
             return self._first
         try:
             if not self._files.exists(self._path):
                 return None
-            found = msgspec.json.decode(self._files.read(self._path), type=_Order)
-            if abs(self._clock.wall_ms() - found.made_ms) > ORDER_VALID_MS or found.name in access.by_name:
+            rescue = msgspec.json.decode(self._files.read(self._path), type=_RescueFile)
+            if abs(self._clock.wall_ms() - rescue.made_ms) > RESCUE_VALID_MS or rescue.name in access.by_name:
                 self._files.remove(self._path)
                 return None
-            wanted = SetAccess(found.name, True, admin=True, secret=bytes.fromhex(found.sha256))
-            check_mutation(wanted, 0)
-            return wanted
+            request = SetAccess(rescue.name, True, admin=True, secret=bytes.fromhex(rescue.sha256))
+            check_mutation(request, 0)
+            return request
         except (OSError, ValueError, Refused) as error:
             if lacked_by(error):
                 return None  # keep the file, and retry once resources are available

@@ -22,9 +22,9 @@ from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 
 # Must be shorter than the client's handshake timeout.
-REFUSED_AFTER_S = 0.25
+REJECTION_DELAY_S = 0.25
 
-Admitted = Callable[[KvError | None], None]
+AuthCallback = Callable[[KvError | None], None]
 
 
 class Authenticator:
@@ -35,34 +35,34 @@ class Authenticator:
         self._machine = machine
         self._needs_key = needs_key
 
-    def admit(self, hello: codec.Hello, connection: ClientConnection, done: Admitted) -> None:
+    def admit(self, hello: codec.Hello, connection: ClientConnection, done: AuthCallback) -> None:
         """Authenticate the client and call `done`, possibly later, with None on success or with the error."""
         if self._needs_key and self._machine().access.is_open and connection.actor != NODE:
             done(Unavailable("this cluster is still creating its first access key; try again in a moment"))
             return
-        if self._prove(hello, connection):
+        if self._check_credentials(hello, connection):
             done(None)
             return
 
-        def caught_up(error: KvError | None) -> None:
+        def on_caught_up(error: KvError | None) -> None:
             if error is not None:
                 done(error)
-            elif self._prove(hello, connection):
+            elif self._check_credentials(hello, connection):
                 done(None)
             else:
-                why = self._why_refused(hello, connection.certificate.name if connection.certificate else "")
-                self._env.scheduler.call_later(REFUSED_AFTER_S, done, why)
+                rejection = self._rejection_error(hello, connection.certificate.name if connection.certificate else "")
+                self._env.scheduler.call_later(REJECTION_DELAY_S, done, rejection)
 
-        self._raft.read_index(caught_up)
+        self._raft.read_index(on_caught_up)
 
-    def _prove(self, hello: codec.Hello, connection: ClientConnection) -> bool:
+    def _check_credentials(self, hello: codec.Hello, connection: ClientConnection) -> bool:
         """Set the connection's actor from its credentials. Return False if they are missing or invalid."""
         access, actor = self._machine().access, connection.actor  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
-            proved = access.prove(hello.name, hello.secret)
-            if proved is None:
+            authenticated = access.prove(hello.name, hello.secret)
+            if authenticated is None:
                 return False
-            actor = proved
+            actor = authenticated
         elif connection.certificate is not None and connection.certificate.name in access.by_name:
             actor = access.by_name[connection.certificate.name].number
         if access.rights(actor) is None:
@@ -70,25 +70,25 @@ class Authenticator:
         connection.actor = actor
         return True
 
-    def _why_refused(self, hello: codec.Hello, certified_name: str) -> Refused:
+    def _rejection_error(self, hello: codec.Hello, certified_name: str) -> Refused:
         if not (hello.name or hello.secret):
-            why = "this cluster requires an access key"
+            message = "this cluster requires an access key"
             if certified_name:
-                why += (
+                message += (
                     f", and no key matches the name in your certificate, {certified_name!r}: ask an admin to run "
                     f"`kvstore access add {certified_name} --certificate` with the permissions that you need"
                 )
             else:
-                why += ": put its name and secret in the URL, as in kvstore://NAME:SECRET@host:port"
+                message += ": put its name and secret in the URL, as in kvstore://NAME:SECRET@host:port"
         elif self._machine().access.is_open:
-            why = (
+            message = (
                 f"this cluster has no access keys, so {hello.name!r} is unknown. If your cluster does use keys, you "
                 "have reached a different or newly created one: check the endpoints and the nodes' disks. Otherwise, "
                 "remove the key from the URL"
             )
         else:
-            why = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
-        return Refused(why, code="unauthenticated")
+            message = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
+        return Refused(message, code="unauthenticated")
 
 
 def key_revoked() -> Refused:

@@ -25,15 +25,15 @@ class NodeCertificate:
         contexts: Kept[NodeContexts] = Kept(
             (files.ca, files.certificate, files.key),
             lambda: node_contexts(files, name),
-            self._not_renewed,
+            self._log_reload_failure,
             env.clock.monotonic,
         )
         self.tls = Tls(contexts, files, accepts_plain=accepts_plain)
-        self._daily = Countdown(env.scheduler.call_later)
+        self._check_timer = Countdown(env.scheduler.call_later)
 
     def start(self, client_address: str) -> None:
         """Start monitoring the certificate, and warn if it does not cover the advertised `client_address`."""
-        self._look()
+        self._check_validity()
         host = split_address(client_address, port_min=0)[0] if client_address else ""
         if host and not has_host(self.tls.contexts.get(), self._files, host):
             self._log.warning(
@@ -45,37 +45,37 @@ class NodeCertificate:
             )
 
     def stop(self) -> None:
-        self._daily.stop()
+        self._check_timer.stop()
 
     @property
-    def left_s(self) -> float:
+    def expires_in_s(self) -> float:
         """Seconds until the certificate or a CA in its chain expires. Negative once expired."""
         return self.tls.contexts.get().valid_until_s - self._env.clock.wall_ms() / 1000
 
-    def _look(self) -> None:
-        left_s = self.left_s
-        self._daily.start(left_s + 1 if 0 < left_s < _DAY_S else _DAY_S, self._look)
-        early_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
-        renew = (
+    def _check_validity(self) -> None:
+        expires_in_s = self.expires_in_s
+        self._check_timer.start(expires_in_s + 1 if 0 < expires_in_s < _DAY_S else _DAY_S, self._check_validity)
+        valid_in_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
+        advice = (
             "run `kvstore certs show` to see whether the certificate or one of its CAs expires first, then replace "
             "that file; no restart is needed"
         )
-        if early_s > 0:
+        if valid_in_s > 0:
             self._log.error(
                 "certificate_not_valid_yet",
                 file=self._files.certificate,
                 message="peers and clients will reject this node: check this machine's clock",
             )
-        elif left_s <= 0:
+        elif expires_in_s <= 0:
             self._log.error(
-                "certificate_expired", file=self._files.certificate, message=f"peers and clients reject it: {renew}"
+                "certificate_expired", file=self._files.certificate, message=f"peers and clients reject it: {advice}"
             )
-        elif left_s < WARN_S:
+        elif expires_in_s < WARN_S:
             self._log.warning(
-                "certificate_expires", file=self._files.certificate, days=int(left_s // _DAY_S), message=renew
+                "certificate_expires", file=self._files.certificate, days=int(expires_in_s // _DAY_S), message=advice
             )
 
-    def _not_renewed(self, error: KvError) -> None:
+    def _log_reload_failure(self, error: KvError) -> None:
         self._log.error(
             "certificate_not_renewed", code=error.code, message=f"{error.message}. The old certificate remains in use"
         )

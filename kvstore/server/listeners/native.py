@@ -36,8 +36,8 @@ from msgspec import Struct
 
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
-from kvstore.server.listeners.throttle import HOLD_S, Throttle, keeps_alive
-from kvstore.server.requests.replies import ClientConnection, Reply, share_used, shutting_down
+from kvstore.server.listeners.throttle import HOLD_S, Throttle, is_keep_alive_frame
+from kvstore.server.requests.replies import ClientConnection, Reply, fair_share_error, shutdown_error
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
@@ -64,7 +64,7 @@ _HELLO_BYTES_MAX = 4 * 1024
 # TLS handshakes may use any free connection slots, but this many are always allowed.
 _HANDSHAKES_MIN = 16
 # The number of oldest unauthenticated connections to consider for eviction. A flooding host mostly evicts its own.
-_CANDIDATES = 64
+_EVICTION_CANDIDATES = 64
 _SWEEP_S = 1.0
 # How long a closing listener waits for clients to read their last responses.
 _LINGER_S = 1.0
@@ -74,8 +74,8 @@ _ITERATION_US = 30_000
 _FRAME_US, _FRAME_BYTES_PER_US = 25, 16
 _MALFORMED = "malformed_frame"
 # The number of timed-out requests to reject per pass, which takes 1 to 2 ms.
-_LATE_AT_ONCE = 256
-_NEEDS_TLS = codec.encode_frame(
+_EXPIRED_PER_PASS = 256
+_TLS_REQUIRED_RESPONSE = codec.encode_frame(
     codec.Failure(
         0,
         "tls_required",
@@ -132,11 +132,11 @@ class NativeListener:
         self._limited_log = RateLimitedLog(log, env.clock)
         self._socket: Listener | None = None
         self._connections: dict[_Connection, None] = {}  # oldest first
-        self._strangers: dict[_Connection, None] = {}  # oldest first
-        self._places = Usage()  # authenticated connections, by access key
+        self._unauthenticated: dict[_Connection, None] = {}  # oldest first
+        self._slots = Usage()  # authenticated connections, by access key
         self.buffers = Usage()
-        self._sweeping = Countdown(env.scheduler.call_later)
-        self.left_us = _ITERATION_US
+        self._sweep_timer = Countdown(env.scheduler.call_later)
+        self.budget_us = _ITERATION_US
         self.waiting: dict[_Connection, None] = {}  # connections with deferred work, in FIFO order
         self._backpressure = False
         self._closing = False
@@ -155,13 +155,13 @@ class NativeListener:
             self._env,
             address,
             self._accept,
-            self.closed_for_junk,
-            _NEEDS_TLS,
-            self._room_for_handshakes,
+            self.record_invalid_input,
+            _TLS_REQUIRED_RESPONSE,
+            self._handshake_limit,
             "client",
             lambda error: codec.encode_frame(codec.Failure(0, error.code, error.message)),
         )
-        self._sweeping.start(_SWEEP_S, self._sweep)
+        self._sweep_timer.start(_SWEEP_S, self._sweep)
 
     @property
     def address(self) -> str:
@@ -181,16 +181,16 @@ class NativeListener:
             responses=tuple((*key, count) for key, count in sorted(self.responses.items())),
         )
 
-    def set_backpressure(self, is_on: bool) -> None:
+    def set_backpressure(self, enabled: bool) -> None:
         """Pause or resume reading on all connections."""
-        self._backpressure = is_on
+        self._backpressure = enabled
         for connection in tuple(self._connections):
             connection.update_reading()
 
-    def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
+    def disconnect_revoked(self, is_known: Callable[[int], bool], error: Refused) -> None:
         """Close every connection whose actor fails `is_known`."""
         for connection in tuple(self._connections):
-            connection.dismiss(is_known, error)
+            connection.disconnect_revoked(is_known, error)
 
     def stop_accepting(self) -> None:
         """Stop accepting connections and reading requests. Responses are still sent."""
@@ -199,12 +199,12 @@ class NativeListener:
             self._socket.close()
         for connection in tuple(self._connections):
             connection.update_reading()
-            connection.give_up_waiting(shutting_down())
+            connection.reject_throttled(shutdown_error())
 
     def close(self, on_empty: Callable[[], None]) -> None:
         """Close each connection once its responses are sent, or after `_LINGER_S`, then call `on_empty()`."""
         self._closing = True
-        self._sweeping.stop()
+        self._sweep_timer.stop()
         self._on_empty = on_empty
         for connection in tuple(self._connections):
             connection.finish()
@@ -214,74 +214,76 @@ class NativeListener:
     # --- called by connections ----------------------------------------------------------------------------------------
 
     @property
-    def reads_nothing(self) -> bool:
+    def is_reading_paused(self) -> bool:
         return self._backpressure or self._closing
 
     def now(self) -> float:
         return self._env.clock.monotonic()
 
-    def later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
+    def call_later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
         return self._env.scheduler.call_later(delay_s, callback)
 
     def spend(self, cost_us: int) -> None:
         """Charge work to the budget. Once it is exhausted, all connections wait for the next loop iteration."""
-        left_us = self.left_us
-        self.left_us = left_us - cost_us
-        if 0 < left_us <= cost_us:
+        budget_us = self.budget_us
+        self.budget_us = budget_us - cost_us
+        if 0 < budget_us <= cost_us:
             self.call_soon(self._next_iteration)
 
     def _next_iteration(self) -> None:
-        self.left_us = _ITERATION_US
-        while self.waiting and self.left_us > 0:
+        self.budget_us = _ITERATION_US
+        while self.waiting and self.budget_us > 0:
             connection = next(iter(self.waiting))
             del self.waiting[connection]
-            connection.go_on()
+            connection.resume()
 
-    def closed_for_junk(self, peer: str, error: KvError) -> None:
+    def record_invalid_input(self, peer: str, error: KvError) -> None:
         self.junk[error.code] += 1
         self._limited_log.warning("connection_refused", error.code, peer=peer, message=error.message)
 
-    def closed_for_slowness(self, peer: str, why: str) -> None:
+    def record_slow_client(self, peer: str, reason: str) -> None:
         self.closed_slow += 1
-        self._limited_log.warning("slow_connection_closed", "slow", peer=peer, why=why)
+        self._limited_log.warning("slow_connection_closed", "slow", peer=peer, why=reason)
 
-    def opened(self, connection: _Connection) -> Unavailable | None:
+    def register(self, connection: _Connection) -> Unavailable | None:
         """Register a new connection. Return an error if it is rejected, in which case the caller must close it."""
         self._connections[connection] = None
         if self._closing:
-            return shutting_down()
-        most = self._most
-        if len(self._connections) > most:
+            return shutdown_error()
+        limit = self._connection_limit
+        if len(self._connections) > limit:
             self.refused_full += 1
-            if not self._strangers:
+            if not self._unauthenticated:
                 return Unavailable(
-                    f"this node is at its limit of {most} connections; use another node", code="overloaded"
+                    f"this node is at its limit of {limit} connections; use another node", code="overloaded"
                 )
-            oldest = oldest_of_busiest_host({one: one.peer for one in islice(self._strangers, _CANDIDATES)})
-            self.lost(oldest)
+            oldest = oldest_of_busiest_host(
+                {other: other.peer for other in islice(self._unauthenticated, _EVICTION_CANDIDATES)}
+            )
+            self.unregister(oldest)
             oldest.abort()
-        self._strangers[connection] = None
+        self._unauthenticated[connection] = None
         self.accepted += 1
         return None
 
-    def greeted(self, connection: _Connection) -> bool:
+    def acquire_slot(self, connection: _Connection) -> bool:
         """Count an authenticated connection towards its access key's fair share. Return False if no slot is free."""
         caller = self._handler.caller(connection)
-        if connection not in self._strangers or not self._places.allows(self._most, caller):
-            self.refused_full += connection in self._strangers
+        if connection not in self._unauthenticated or not self._slots.allows(self._connection_limit, caller):
+            self.refused_full += connection in self._unauthenticated
             return False
-        del self._strangers[connection]
-        self._places.add(caller)
+        del self._unauthenticated[connection]
+        self._slots.add(caller)
         connection.caller = caller
         return True
 
-    def lost(self, connection: _Connection) -> None:
+    def unregister(self, connection: _Connection) -> None:
         """Unregister a closed or closing connection. Idempotent."""
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         if connection in self._connections:
             del self._connections[connection]
             if connection.caller is not None:
-                self._places.add(connection.caller, -1)
+                self._slots.add(connection.caller, -1)
             self._handler.gone(connection)
         self._check_empty()
 
@@ -291,15 +293,15 @@ class NativeListener:
         return _Connection(self)
 
     @property
-    def _most(self) -> int:
+    def _connection_limit(self) -> int:
         return min(CONNECTIONS_MAX, self._env.shares.clients)
 
-    def _room_for_handshakes(self) -> int:
-        return max(_HANDSHAKES_MIN, self._most - len(self._connections))
+    def _handshake_limit(self) -> int:
+        return max(_HANDSHAKES_MIN, self._connection_limit - len(self._connections))
 
     def _sweep(self) -> None:
         """Check the deadlines of all connections, which avoids a timer per connection."""
-        self._sweeping.start(_SWEEP_S, self._sweep)
+        self._sweep_timer.start(_SWEEP_S, self._sweep)
         now = self.now()
         for connection in tuple(self._connections):
             connection.check_deadlines(now)
@@ -351,8 +353,8 @@ class _Connection(asyncio.Protocol):
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._reader = codec.FrameReader(_HELLO_BYTES_MAX)
-        self._has_said_hello = False
-        self._greeted = False
+        self._hello_received = False
+        self._authenticated = False
         self._closing = False
         self._reading = True
         self.peer = ""
@@ -374,7 +376,7 @@ class _Connection(asyncio.Protocol):
         self.caller: int | None = None  # the fair share that it counts towards, once authenticated
         self._held_bytes = 0
         self._account = ADMINS  # the account charged for its time; no key is charged before Hello
-        self._is_held = False  # paused because its access key has used too much time
+        self._over_time_share = False  # paused because its access key has used too much time
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -385,9 +387,9 @@ class _Connection(asyncio.Protocol):
         self.peer = f"{address[0]}:{address[1]}" if address else ""
         self.certificate = transport.get_extra_info("certificate")
         self.is_plain = transport.get_extra_info("sslcontext") is None
-        refused = self._listener.opened(self)
-        if refused is not None:
-            self._fail(refused.code, refused.message)
+        error = self._listener.register(self)
+        if error is not None:
+            self._fail(error.code, error.message)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closing = True
@@ -396,59 +398,59 @@ class _Connection(asyncio.Protocol):
             self._throttle_timer.cancel()
         self._out.clear()
         self._postponed.clear()
-        self._count_buffers()
-        self._listener.lost(self)
+        self._update_buffer_usage()
+        self._listener.unregister(self)
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
         listener, time = self._listener, self._listener.time
-        if listener.left_us <= 0:
+        if listener.budget_us <= 0:
             self._reader.keep(data)
-            self._wait_for_loop()
+            self._yield_to_loop()
             return
-        if time.waiting and self._waits_for_time():
+        if time.waiting and self._pause_if_over_time_share():
             self._reader.keep(data)
             return
         if self._throttle is not None:
-            self._line_up(self._throttle, data)
-            self._count_buffers()
+            self._enqueue_throttled(self._throttle, data)
+            self._update_buffer_usage()
             return
-        began = time.now()
+        started_at = time.now()
         try:
             for body in self._reader.feed(data):
                 if not self._receive(body):
                     return
-                if listener.left_us <= 0:
-                    self._wait_for_loop()
+                if listener.budget_us <= 0:
+                    self._yield_to_loop()
                     break
-                if time.waiting and self._waits_for_time():  # Hello may have identified a throttled key
+                if time.waiting and self._pause_if_over_time_share():  # Hello may have identified a throttled key
                     break
         except Refused as error:
-            self._refuse(error)
+            self._reject(error)
             return
         finally:
-            time.charge_receiving(self._account, began)
-        self._count_buffers()
+            time.charge_receiving(self._account, started_at)
+        self._update_buffer_usage()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
 
-    def _wait_for_loop(self) -> None:
+    def _yield_to_loop(self) -> None:
         """Stop reading and processing frames until the listener calls `resume`."""
         self._listener.waiting[self] = None
         self.update_reading()
 
-    def _waits_for_time(self) -> bool:
+    def _pause_if_over_time_share(self) -> bool:
         """If the access key is over its time share, stop reading until `resume` is called, and return True."""
-        if not self._listener.time.must_wait_to_receive(self._account, self.go_on):
+        if not self._listener.time.must_wait_to_receive(self._account, self.resume):
             return False
-        self._is_held = True
+        self._over_time_share = True
         self.update_reading()
         return True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue with deferred work."""
-        self._is_held = False
+        self._over_time_share = False
         self._run_postponed()
         self.data_received(b"")
         self.update_reading()
@@ -480,15 +482,15 @@ class _Connection(asyncio.Protocol):
     def _run_postponed(self) -> None:
         postponed, listener = self._postponed, self._listener
         while postponed and not self.congested:
-            if listener.left_us <= 0:
-                self._wait_for_loop()
+            if listener.budget_us <= 0:
+                self._yield_to_loop()
                 return
-            if listener.time.must_wait_to_receive(self._account, self.go_on):
+            if listener.time.must_wait_to_receive(self._account, self.resume):
                 return
-            began = listener.now()
+            started_at = listener.now()
             postponed.popleft()()
-            listener.time.charge_receiving(self._account, began)
-            listener.spend(int((listener.now() - began) * 1e6))
+            listener.time.charge_receiving(self._account, started_at)
+            listener.spend(int((listener.now() - started_at) * 1e6))
 
     # --- requests and responses ---------------------------------------------------------------------------------------
 
@@ -497,15 +499,15 @@ class _Connection(asyncio.Protocol):
         frame = codec.decode_client_frame(body)
         listener = self._listener
         listener.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
-        if not self._greeted:
+        if not self._authenticated:
             if not isinstance(frame, codec.Hello):
                 raise Refused(
                     "the first frame must be Hello, and further frames must wait for Welcome", code=_MALFORMED
                 )
-            if self._has_said_hello:
+            if self._hello_received:
                 raise Refused("duplicate Hello message", code=_MALFORMED)
-            self._has_said_hello = True
-            listener.handle(frame, self._welcome, self)
+            self._hello_received = True
+            listener.handle(frame, self._respond_to_hello, self)
             self.update_reading()  # pause until authenticated, because the client may send an early keep-alive
             return not self._closing
         if isinstance(frame, codec.Hello):
@@ -534,26 +536,26 @@ class _Connection(asyncio.Protocol):
             listener.handle(frame, self._respond_to_other, self)
         return True
 
-    def _welcome(self, response: codec.ServerFrame) -> None:
+    def _respond_to_hello(self, response: codec.ServerFrame) -> None:
         if isinstance(response, codec.Failure):
             error = error_for(response.code, response.message)
             if isinstance(error, Refused):
-                self._refuse(error)
+                self._reject(error)
             else:  # not the client's fault: the node is starting or stopping
                 self._fail(error.code, error.message)
             return
-        if not self._listener.greeted(self):
-            self._fail("overloaded", share_used("the connections of this node").message)
+        if not self._listener.acquire_slot(self):
+            self._fail("overloaded", fair_share_error("the connections of this node").message)
             return
-        self._greeted = True
+        self._authenticated = True
         self._account = self._listener.account(self)
         self._reader.frame_bytes_max = codec.FRAME_BYTES_MAX
         self._send(response)
         self.update_reading()
 
-    def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        if self._greeted and not self._closing and not is_known(self.actor):
-            self._refuse(error)
+    def disconnect_revoked(self, is_known: Callable[[int], bool], error: Refused) -> None:
+        if self._authenticated and not self._closing and not is_known(self.actor):
+            self._reject(error)
 
     def _respond_to_write(self, response: codec.ServerFrame) -> None:
         self._respond("write", response)
@@ -605,7 +607,7 @@ class _Connection(asyncio.Protocol):
             if unread > UNREAD_BYTES_MAX:
                 self._close_slow(f"left {unread} bytes unread; the limit is {UNREAD_BYTES_MAX}")
                 return
-            self._count_buffers()
+            self._update_buffer_usage()
         if self._closing:
             transport.close()
             return
@@ -616,26 +618,26 @@ class _Connection(asyncio.Protocol):
 
     # --- rate limiting ------------------------------------------------------------------------------------------------
 
-    def _line_up(self, throttle: Throttle, data: bytes) -> None:
+    def _enqueue_throttled(self, throttle: Throttle, data: bytes) -> None:
         """Queue requests behind the rate limit. Hello and invalid frames are handled immediately."""
         now = self._listener.now()
         try:
             for body in self._reader.feed(data):
                 frame = codec.decode_client_frame(body)
-                if self._greeted and frame.id > 0:
-                    throttle.add(body, keeps_alive(frame), now)
+                if self._authenticated and frame.id > 0:
+                    throttle.add(body, is_keep_alive_frame(frame), now)
                     self._listener.spend(_FRAME_US)
                 elif not self._receive(body):
                     return
-                if self._listener.left_us <= 0:
-                    self._wait_for_loop()
+                if self._listener.budget_us <= 0:
+                    self._yield_to_loop()
                     break
         except Refused as error:
-            self._refuse(error)
+            self._reject(error)
             return
         if self._throttle_timer is None:
             self._serve_throttled()
-            if throttle.waiting and self._has_room:
+            if throttle.waiting and self._has_capacity:
                 self._listener.throttled += 1
         elif throttle.full:
             self.update_reading()
@@ -648,31 +650,31 @@ class _Connection(asyncio.Protocol):
             return
         now = listener.now()
         try:
-            while self._has_room and listener.left_us > 0 and (body := throttle.next(now)) is not None:
+            while self._has_capacity and listener.budget_us > 0 and (body := throttle.next(now)) is not None:
                 self._receive(body)
-            for _ in range(_LATE_AT_ONCE):
-                if (body := throttle.late(now)) is None:
+            for _ in range(_EXPIRED_PER_PASS):
+                if (body := throttle.pop_expired(now)) is None:
                     break
                 message = (
                     f"waited {HOLD_S:g} s for the rate limit of {listener.rate} requests per second per connection"
                 )
-                self._give_up(body, Unavailable(message, code="overloaded"))
+                self._reject_request(body, Unavailable(message, code="overloaded"))
         except Refused as error:
-            self._refuse(error)
+            self._reject(error)
             return
         finally:
             listener.time.charge_receiving(self._account, now)
         if throttle.waiting:
-            self._throttle_timer = listener.later(throttle.poll_in_s(now), self._serve_throttled)
+            self._throttle_timer = listener.call_later(throttle.poll_in_s(now), self._serve_throttled)
         self.update_reading()
 
-    def give_up_waiting(self, error: Unavailable) -> None:
+    def reject_throttled(self, error: Unavailable) -> None:
         """Reject all requests that are still queued by the rate limit."""
         if self._throttle is not None and not self._closing:
-            for body in self._throttle.leave():
-                self._give_up(body, error)
+            for body in self._throttle.drain():
+                self._reject_request(body, error)
 
-    def _give_up(self, body: bytes, error: Unavailable) -> None:
+    def _reject_request(self, body: bytes, error: Unavailable) -> None:
         frame = codec.decode_client_frame(body)
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
             self._receive(body)  # these have no response to carry an error, and the watch depends on them
@@ -682,15 +684,15 @@ class _Connection(asyncio.Protocol):
         self._send(codec.Failure(frame.id, error.code, error.message))
 
     @property
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         """Whether this connection can accept another request."""
         return not (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
             or self._send_paused
             or self._closing
-            or self._listener.reads_nothing
-            or (self._has_said_hello and not self._greeted)
+            or self._listener.is_reading_paused
+            or (self._hello_received and not self._authenticated)
         )
 
     # --- reading, deadlines, closing ----------------------------------------------------------------------------------
@@ -700,37 +702,37 @@ class _Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        wanted = self._has_room and (self._throttle is None or not self._throttle.full)
-        wanted = wanted and not self._is_held and self not in self._listener.waiting
-        if wanted and not self._reading:
+        should_read = self._has_capacity and (self._throttle is None or not self._throttle.full)
+        should_read = should_read and not self._over_time_share and self not in self._listener.waiting
+        if should_read and not self._reading:
             self._reading = True
             transport.resume_reading()
             if self._throttle_timer is not None:  # resume the queued requests too
                 self._throttle_timer.cancel()
-                self._throttle_timer = self._listener.later(0.0, self._serve_throttled)
-        elif not wanted and self._reading:
+                self._throttle_timer = self._listener.call_later(0.0, self._serve_throttled)
+        elif not should_read and self._reading:
             self._reading = False
             transport.pause_reading()
 
-    def _count_buffers(self) -> None:
+    def _update_buffer_usage(self) -> None:
         """Update the connection's memory usage, and close it if its access key now exceeds its fair share."""
         if self.caller is None or self.caller == ADMINS:
             return
-        held = 0
+        held_bytes = 0
         if self._transport is not None:
-            held = self._reader.held_bytes + self._transport.get_write_buffer_size()
-            held += self._in_flight_bytes + _SMALL_BYTES * self._in_flight
-            held += 0 if self._throttle is None else self._throttle.held_bytes
-        more, self._held_bytes = held - self._held_bytes, held
+            held_bytes = self._reader.held_bytes + self._transport.get_write_buffer_size()
+            held_bytes += self._in_flight_bytes + _SMALL_BYTES * self._in_flight
+            held_bytes += 0 if self._throttle is None else self._throttle.held_bytes
+        growth, self._held_bytes = held_bytes - self._held_bytes, held_bytes
         buffers = self._listener.buffers
-        if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
-            self._listener.closed_for_slowness(self.peer, "its access key has exceeded its fair share of buffer memory")
+        if growth > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, growth):
+            self._listener.record_slow_client(self.peer, "its access key has exceeded its fair share of buffer memory")
             self._closing = True
             self._listener.call_soon(self.abort)
-        buffers.add(self.caller, more)
+        buffers.add(self.caller, growth)
 
     def check_deadlines(self, now: float) -> None:
-        self._count_buffers()
+        self._update_buffer_usage()
         transport = self._transport
         if transport is None:
             return
@@ -738,15 +740,15 @@ class _Connection(asyncio.Protocol):
         if self._closing:
             if unread >= self._unread_bytes:  # no progress since the last check, or nothing left to send
                 transport.abort()
-        elif self._greeted and (unread < self._unread_bytes or not self._send_paused):
+        elif self._authenticated and (unread < self._unread_bytes or not self._send_paused):
             self._progress_at = now
         self._unread_bytes = unread
         if self._closing:
             return
         if self._send_paused and now - self._progress_at > STUCK_S:
             self._close_slow(f"read nothing for {STUCK_S:g} s with {unread} bytes pending")
-        elif not self._greeted and now - self._progress_at > HELLO_S:
-            self._refuse(Refused(f"no Hello within {HELLO_S:g} s", code=_MALFORMED))
+        elif not self._authenticated and now - self._progress_at > HELLO_S:
+            self._reject(Refused(f"no Hello within {HELLO_S:g} s", code=_MALFORMED))
 
     def finish(self) -> None:
         """Close the connection after sending the buffered responses."""
@@ -759,17 +761,17 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _refuse(self, error: Refused) -> None:
+    def _reject(self, error: Refused) -> None:
         """Log the error, report it to the client and close the connection."""
-        self._listener.closed_for_junk(self.peer, error)
+        self._listener.record_invalid_input(self.peer, error)
         self._fail(error.code, error.message)
 
     def _fail(self, code: str, message: str) -> None:
         self._send(codec.Failure(0, code, message))
         self.finish()
 
-    def _close_slow(self, why: str) -> None:
-        self._listener.closed_for_slowness(self.peer, why)
+    def _close_slow(self, reason: str) -> None:
+        self._listener.record_slow_client(self.peer, reason)
         self._closing = True
         self.abort()
 

@@ -33,7 +33,14 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailabl
 from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
-from kvstore.server.requests.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
+from kvstore.server.requests.replies import (
+    ClientConnection,
+    Reply,
+    fair_share_error,
+    not_leader_error,
+    reserve_until_reply,
+    shutdown_error,
+)
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.system.env import Environment
@@ -108,7 +115,7 @@ class Relay:
         self._upstreams: dict[str, _Upstream] = {}
         self._usage = Usage()  # bytes in flight for non-admin clients
         self._unreachable: dict[str, float] = {}  # peer -> earliest time to retry
-        self._looking = Countdown(env.scheduler.call_later)
+        self._check_timer = Countdown(env.scheduler.call_later)
         raft.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
 
     @property
@@ -120,17 +127,17 @@ class Relay:
     def is_ready(self) -> bool:
         """Whether this node is the leader or is connected to it."""
         leader = self._raft.leader
-        return leader == self._name or (self._may_reach(leader) and self._raft.transport.connected(leader))
+        return leader == self._name or (self._can_try(leader) and self._raft.transport.connected(leader))
 
     def stop(self) -> None:
         """Fail all pending requests and close the streams. The relay cannot be used afterwards."""
-        self._looking.stop()
+        self._check_timer.stop()
         for upstream in tuple(self._upstreams.values()):
-            upstream.end(shutting_down())
+            upstream.close(shutdown_error())
 
     # --- requests from local clients ----------------------------------------------------------------------------------
 
-    def pass_on(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
+    def forward(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
         """Route a frame to its target node, which may be this one."""
         frame, raft = relayed.frame, self._raft
         if relayed.to:
@@ -141,41 +148,43 @@ class Relay:
             self._handle(frame, reply, connection)
         elif not peer:
             unknown = Unavailable(f"no member has the address {relayed.to}")
-            reply(self.failure(frame.id, unknown if relayed.to else not_leading(raft)))
-        elif not self._may_reach(peer):
+            reply(self.failure(frame.id, unknown if relayed.to else not_leader_error(raft)))
+        elif not self._can_try(peer):
             reply(self.failure(frame.id, Unavailable(f"{self._name} cannot currently forward requests to {peer}")))
         else:
             actor = NOBODY if connection is None else connection.actor
             if (caller := self._access().caller(actor)) != ADMINS:
                 if not self._usage.allows(IN_FLIGHT_BYTES_MAX, caller, _weight_bytes(frame)):
-                    reply(self.failure(frame.id, share_used("forwarded requests")))
+                    reply(self.failure(frame.id, fair_share_error("forwarded requests")))
                     return
-                reply = holding(self._usage, caller, _weight_bytes(frame), reply)
+                reply = reserve_until_reply(self._usage, caller, _weight_bytes(frame), reply)
             upstream = self._upstreams.get(peer)
             if upstream is None:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
-            if not self._looking.runs:
-                self._looking.start(CHECK_S, self._look)
+            if not self._check_timer.runs:
+                self._check_timer.start(CHECK_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate
-            upstream.ask(frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to)
+            upstream.send_request(
+                frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to
+            )
 
-    def ended(self, upstream: _Upstream, was_open: bool) -> None:
+    def remove_upstream(self, upstream: _Upstream, was_open: bool) -> None:
         """Remove a closed stream, and back off from its peer if it never opened."""
         if self._upstreams.get(upstream.peer) is upstream:
             del self._upstreams[upstream.peer]
         if not was_open:
             self._unreachable[upstream.peer] = self._now() + RETRY_S
 
-    def _may_reach(self, peer: str) -> bool:
+    def _can_try(self, peer: str) -> bool:
         return bool(peer) and self._unreachable.get(peer, 0.0) <= self._now()
 
-    def _look(self) -> None:
+    def _check_upstreams(self) -> None:
         leader = self._raft.leader
         for upstream in tuple(self._upstreams.values()):
-            upstream.look(leader)
+            upstream.close_if_stale(leader)
         if self._upstreams:
-            self._looking.start(CHECK_S, self._look)
+            self._check_timer.start(CHECK_S, self._check_upstreams)
 
     # --- requests from peers ------------------------------------------------------------------------------------------
 
@@ -185,26 +194,26 @@ class Relay:
         if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
             # Not `Refused`, because an earlier attempt may have taken effect. The client's own node will reject it
             # soon.
-            why = f"the certificate of {request.certified_name!r} was revoked"
-            reply(self.failure(request.frame.id, Unavailable(why)))
-        elif not self._believes(request, stream):
-            why = f"{self._name} cannot verify the client identity forwarded by {stream.peer} yet; try again"
-            reply(self.failure(request.frame.id, Unavailable(why)))
+            message = f"the certificate of {request.certified_name!r} was revoked"
+            reply(self.failure(request.frame.id, Unavailable(message)))
+        elif not self._is_authentic(request, stream):
+            message = f"{self._name} cannot verify the client identity forwarded by {stream.peer} yet; try again"
+            reply(self.failure(request.frame.id, Unavailable(message)))
         elif self._time.may_receive(account := self._access().account(request.actor)):
-            began = self._now()
-            self._handle(request.frame, reply, _Client(self, request.actor))
-            self._time.charge_receiving(account, began)
+            started_at = self._now()
+            self._handle(request.frame, reply, _RemoteClient(self, request.actor))
+            self._time.charge_receiving(account, started_at)
         else:
-            reply(self.failure(request.frame.id, share_used("this node's time")))
+            reply(self.failure(request.frame.id, fair_share_error("this node's time")))
 
-    def _believes(self, request: _Request, stream: Connection) -> bool:
+    def _is_authentic(self, request: _Request, stream: Connection) -> bool:
         """Return whether the client identity claimed by the request can be trusted (see the module docstring)."""
         if request.actor == NODE or all(member.name != stream.peer for member in self._raft.members):
             return False
         if request.actor == NOBODY or stream.certified_names is not None:
             return True
-        known = self._access().hash_of(request.actor)
-        return bool(known) and hmac.compare_digest(known, request.secret)
+        expected_hash = self._access().hash_of(request.actor)
+        return bool(expected_hash) and hmac.compare_digest(expected_hash, request.secret)
 
 
 def _weight_bytes(frame: codec.RelayableFrame) -> int:
@@ -215,7 +224,7 @@ def _weight_bytes(frame: codec.RelayableFrame) -> int:
     return max(size_bytes, IN_FLIGHT_BYTES_MAX // IN_FLIGHT_MAX)
 
 
-class _Client:
+class _RemoteClient:
     """A `ClientConnection` for another node's client. It cannot watch, and the stream buffers its responses."""
 
     certificate = None
@@ -232,7 +241,7 @@ class _Client:
         raise AssertionError(f"only responses can be forwarded, got {type(frame).__name__}")
 
 
-class _End:
+class _StreamEnd:
     """One end of a stream. Coalesces writes per loop iteration, and buffers them while the stream is full."""
 
     def __init__(self, relay: Relay) -> None:
@@ -264,7 +273,7 @@ class _End:
             self._unsent_bytes -= len(self._unsent.popleft())
         self._stream.flush()
 
-    def _malformed(self, error: Exception) -> None:
+    def _close_malformed(self, error: Exception) -> None:
         assert self._stream is not None
         self._stream.close(Refused(f"malformed relay message: {error}", code="malformed_frame"), notify_peer=True)
 
@@ -276,7 +285,7 @@ class _InFlight(NamedTuple):
     is_for_leader: bool
 
 
-class _Upstream(_End):
+class _Upstream(_StreamEnd):
     """A `StreamHandler` for an outgoing stream and its in-flight requests."""
 
     def __init__(self, relay: Relay, peer: str) -> None:
@@ -286,9 +295,9 @@ class _Upstream(_End):
         self._in_flight_bytes = 0
         self._last_number = 0
         self._checks = 0  # consecutive checks that found the stream idle or stale
-        self._has_ended = False
+        self._is_closed = False
 
-    def ask(
+    def send_request(
         self,
         frame: codec.RelayableFrame,
         actor: int,
@@ -313,54 +322,54 @@ class _Upstream(_End):
         try:
             response = _response_decoder.decode(body)
         except _DECODE_ERRORS as error:
-            self._malformed(error)
+            self._close_malformed(error)
             return
-        asked = self.in_flight.pop(response.number, None)
-        if asked is not None:
-            self._in_flight_bytes -= asked.size_bytes
-            asked.reply(response.frame)
+        request = self.in_flight.pop(response.number, None)
+        if request is not None:
+            self._in_flight_bytes -= request.size_bytes
+            request.reply(response.frame)
 
-    def look(self, leader: str) -> None:
+    def close_if_stale(self, leader: str) -> None:
         """Close the stream if it has been idle too long, or if its peer is an unresponsive former leader."""
         is_idle = not self.in_flight
-        is_stale = self.peer != leader and any(asked.is_for_leader for asked in self.in_flight.values())
+        is_stale = self.peer != leader and any(request.is_for_leader for request in self.in_flight.values())
         self._checks = self._checks + 1 if is_idle or is_stale else 0
         if self._checks >= (IDLE_CHECKS if is_idle else STALE_CHECKS):
-            self.end(Unavailable(f"{self.peer} is no longer the leader and has not responded", code="closed"))
+            self.close(Unavailable(f"{self.peer} is no longer the leader and has not responded", code="closed"))
 
     def opened(self, stream: Connection) -> None:
-        if self._has_ended:
+        if self._is_closed:
             stream.close()
         else:
             super().opened(stream)
 
     def closed(self, error: KvError) -> None:
-        self.end(error)
+        self.close(error)
 
-    def end(self, error: KvError) -> None:
+    def close(self, error: KvError) -> None:
         """Close the stream and fail its in-flight requests. Idempotent."""
-        if self._has_ended:
+        if self._is_closed:
             return
-        self._has_ended = True
+        self._is_closed = True
         was_open = self._stream is not None
-        self._relay.ended(self, was_open)
-        why = f"the request was forwarded to {self.peer}: {error.message}"
-        reason: KvError = OutcomeUnknown(why) if was_open else Unavailable(why)
+        self._relay.remove_upstream(self, was_open)
+        message = f"the request was forwarded to {self.peer}: {error.message}"
+        reason: KvError = OutcomeUnknown(message) if was_open else Unavailable(message)
         in_flight, self.in_flight = self.in_flight, {}
-        for asked in in_flight.values():
-            asked.reply(self._relay.failure(asked.id, reason))
+        for request in in_flight.values():
+            request.reply(self._relay.failure(request.id, reason))
         if self._stream is not None:
             self._stream.abort(Unavailable(error.message, code="closed"))
 
 
-class _Downstream(_End):
+class _Downstream(_StreamEnd):
     """A `StreamHandler` for an incoming stream of forwarded requests."""
 
     def received(self, _peer: str, body: bytes) -> None:
         try:
             request = _request_decoder.decode(body)
         except _DECODE_ERRORS as error:
-            self._malformed(error)
+            self._close_malformed(error)
             return
         assert self._stream is not None
         number = request.number

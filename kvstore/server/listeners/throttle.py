@@ -38,27 +38,27 @@ class _Bucket:
     def __init__(self, rate: int, now: float) -> None:
         self._rate = float(rate)
         self._tokens = 1.0
-        self._as_of = now
+        self._refilled_at = now
 
-    def pay(self, now: float) -> bool:
+    def try_consume(self, now: float) -> bool:
         """Consume a token if one is available, and return whether it was."""
-        self._earn(now)
+        self._refill(now)
         if self._tokens < 1.0:
             return False
         self._tokens -= 1.0
         return True
 
-    def missing_s(self, now: float) -> float:
+    def wait_s(self, now: float) -> float:
         """Return the seconds until a token is available."""
-        self._earn(now)
+        self._refill(now)
         return max(0.0, (1.0 - self._tokens) / self._rate)
 
-    def _earn(self, now: float) -> None:
-        self._tokens = min(self._rate, self._tokens + (now - self._as_of) * self._rate)
-        self._as_of = now
+    def _refill(self, now: float) -> None:
+        self._tokens = min(self._rate, self._tokens + (now - self._refilled_at) * self._rate)
+        self._refilled_at = now
 
 
-class _Held(NamedTuple):
+class _QueuedRequest(NamedTuple):
     body: bytes
     since: float
 
@@ -70,10 +70,10 @@ class Throttle:
 
     def __init__(self, rate: int, now: float) -> None:
         """`rate` is in requests per second, and must be at least 1."""
-        self._for_all = _Bucket(rate, now)
-        self._for_keep_alives = _Bucket(KEEP_ALIVES_PER_S, now)
-        self._keep_alives: deque[_Held] = deque()
-        self._others: deque[_Held] = deque()
+        self._shared_bucket = _Bucket(rate, now)
+        self._keep_alive_bucket = _Bucket(KEEP_ALIVES_PER_S, now)
+        self._keep_alives: deque[_QueuedRequest] = deque()
+        self._others: deque[_QueuedRequest] = deque()
         self.held_bytes = 0
 
     @property
@@ -85,26 +85,26 @@ class Throttle:
         return self.held_bytes >= HELD_BYTES_MAX
 
     def add(self, body: bytes, is_keep_alive: bool, now: float) -> None:
-        (self._keep_alives if is_keep_alive else self._others).append(_Held(body, now))
+        (self._keep_alives if is_keep_alive else self._others).append(_QueuedRequest(body, now))
         self.held_bytes += len(body) + _HELD_OVERHEAD_BYTES
 
     def next(self, now: float) -> bytes | None:
         """Consume a token and return the next request, or None if no request can pass yet."""
         if self._keep_alives:
-            has_paid = self._for_keep_alives.pay(now) or self._for_all.pay(now)
-            return self._leaves(self._keep_alives) if has_paid else None
-        return self._leaves(self._others) if self._others and self._for_all.pay(now) else None
+            has_token = self._keep_alive_bucket.try_consume(now) or self._shared_bucket.try_consume(now)
+            return self._pop(self._keep_alives) if has_token else None
+        return self._pop(self._others) if self._others and self._shared_bucket.try_consume(now) else None
 
-    def late(self, now: float) -> bytes | None:
+    def pop_expired(self, now: float) -> bytes | None:
         """Remove and return a request that has waited for `HOLD_S`, if any. Consumes no token."""
         for queue in (self._keep_alives, self._others):
             if queue and now - queue[0].since >= HOLD_S:
-                return self._leaves(queue)
+                return self._pop(queue)
         return None
 
-    def leave(self) -> list[bytes]:
+    def drain(self) -> list[bytes]:
         """Remove and return all requests, in priority order."""
-        bodies = [held.body for queue in (self._keep_alives, self._others) for held in queue]
+        bodies = [request.body for queue in (self._keep_alives, self._others) for request in queue]
         self._keep_alives.clear()
         self._others.clear()
         self.held_bytes = 0
@@ -112,16 +112,16 @@ class Throttle:
 
     def poll_in_s(self, now: float) -> float:
         """Return the seconds to wait before polling a non-empty queue again."""
-        missing_s = self._for_all.missing_s(now)
-        return POLL_MAX_S if missing_s == 0.0 else min(max(missing_s, POLL_MIN_S), POLL_MAX_S)
+        wait_s = self._shared_bucket.wait_s(now)
+        return POLL_MAX_S if wait_s == 0.0 else min(max(wait_s, POLL_MIN_S), POLL_MAX_S)
 
-    def _leaves(self, queue: deque[_Held]) -> bytes:
+    def _pop(self, queue: deque[_QueuedRequest]) -> bytes:
         body = queue.popleft().body
         self.held_bytes -= len(body) + _HELD_OVERHEAD_BYTES
         return body
 
 
-def keeps_alive(frame: codec.ClientFrame) -> bool:
+def is_keep_alive_frame(frame: codec.ClientFrame) -> bool:
     """Return whether the request only keeps a session, lease or connection alive.
 
     A status request with a digest does not qualify, because it hashes the whole state.

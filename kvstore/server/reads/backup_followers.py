@@ -18,26 +18,26 @@ from kvstore.system.env import Clock
 ALIVE_S = 10.0
 # A cluster typically has one or two followers, but each restart adds an entry for `ALIVE_S`.
 _FOLLOWERS_MAX = 1024
-_NOT_MET_YET = -1
+_UNKNOWN_FOLLOWER = -1
 
 
 class BackupFollowers:
     def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
         self._clock, self._machine = clock, machine
-        self._needed: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, ALIVE_S, clock.monotonic)  # by follower id
-        self._held_since = self._held_at = -ALIVE_S
-        self._held_revision = 0  # the lowest revision whose compaction is being delayed
+        self._next_revisions: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, ALIVE_S, clock.monotonic)  # by follower id
+        self._delayed_since = self._last_delayed_at = -ALIVE_S
+        self._delayed_revision = 0  # the lowest revision whose compaction is being delayed
 
-    def asked(self, request: model.ReadChanges) -> None:
+    def record_poll(self, request: model.ReadChanges) -> None:
         """Record a poll. Without a revision, the follower keeps its position or starts at the next revision."""
-        first = self._needed.get(request.follower, self._machine().revision + 1)
-        self._needed[request.follower] = request.revision or first
+        position = self._next_revisions.get(request.follower, self._machine().revision + 1)
+        self._next_revisions[request.follower] = request.revision or position
 
-    def began_to_lead(self) -> None:
+    def on_elected(self) -> None:
         if self._machine().backups.is_followed(self._clock.wall_ms()):
-            self._needed[_NOT_MET_YET] = 0
+            self._next_revisions[_UNKNOWN_FOLLOWER] = 0
 
-    def hold_back(self, revision: int) -> bool:
+    def should_delay_compaction(self, revision: int) -> bool:
         """Return whether a compaction up to `revision` must wait.
 
         Returns False after `model.COMPACTION_WAIT_S` regardless of the followers. That timeout restarts if calls are
@@ -45,9 +45,9 @@ class BackupFollowers:
         """
         machine, now = self._machine(), self._clock.monotonic()
         is_valid = machine.compacted_revision < revision <= machine.revision  # the state machine rejects others
-        if not is_valid or revision < min(self._needed.values(), default=model.INT64_MAX):
+        if not is_valid or revision < min(self._next_revisions.values(), default=model.INT64_MAX):
             return False
-        if now - self._held_at >= ALIVE_S or machine.compacted_revision >= self._held_revision:
-            self._held_since, self._held_revision = now, revision
-        self._held_at, self._held_revision = now, min(revision, self._held_revision)
-        return now - self._held_since < model.COMPACTION_WAIT_S
+        if now - self._last_delayed_at >= ALIVE_S or machine.compacted_revision >= self._delayed_revision:
+            self._delayed_since, self._delayed_revision = now, revision
+        self._last_delayed_at, self._delayed_revision = now, min(revision, self._delayed_revision)
+        return now - self._delayed_since < model.COMPACTION_WAIT_S

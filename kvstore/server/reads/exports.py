@@ -27,7 +27,7 @@ IDLE_S = 30.0
 PAGE_RECORDS = 1_000
 
 
-class _UnderWay(Struct):
+class _ExportCursor(Struct):
     export: Export
     used_at: float
     caller: int
@@ -39,57 +39,57 @@ class Exports:
     def __init__(self, env: Environment, machine: Callable[[], Machine]) -> None:
         self._env = env
         self._machine = machine
-        self._under_way: dict[int, _UnderWay] = {}
+        self._cursors: dict[int, _ExportCursor] = {}
         self._countdown = Countdown(env.scheduler.call_later)
 
     def read(self, request: model.Export, caller: int = ADMINS) -> bytes:
         """Return the encoded result of a request. Raises `Unavailable(overloaded)`, or OSError if the disk fails."""
-        name, now = request.export, self._env.clock.monotonic()
-        if not name:
-            ended = [name for name, found in self._under_way.items() if not found.export.is_open]
+        export_id, now = request.export, self._env.clock.monotonic()
+        if not export_id:
+            closed_ids = [old_id for old_id, old in self._cursors.items() if not old.export.is_open]
             usage = Usage()
-            for one in self._under_way.values():
-                usage.add(one.caller, int(one.export.is_open))
+            for other in self._cursors.values():
+                usage.add(other.caller, int(other.export.is_open))
             if not usage.allows(EXPORTS_MAX, caller):
                 raise Unavailable(f"{usage.total} backups are being read from this node; try again", code="overloaded")
-            for old in ended[:-EXPORTS_MAX]:
-                del self._under_way[old]
+            for old_id in closed_ids[:-EXPORTS_MAX]:
+                del self._cursors[old_id]
             # Ids are random so that a client cannot accidentally continue an export from before a restart.
-            name = self._env.rng.getrandbits(62) + 1
-            self._under_way[name] = _UnderWay(self._machine().begin_export(), now, caller)
+            export_id = self._env.rng.getrandbits(62) + 1
+            self._cursors[export_id] = _ExportCursor(self._machine().begin_export(), now, caller)
             if not self._countdown.runs:
-                self._countdown.start(IDLE_S / 2, self._look)
-        found = self._under_way.get(name)
-        has_page = found is not None and (
-            request.page == found.page or (request.page == found.page + 1 and found.export.is_open)
+                self._countdown.start(IDLE_S / 2, self._close_idle)
+        cursor = self._cursors.get(export_id)
+        has_page = cursor is not None and (
+            request.page == cursor.page or (request.page == cursor.page + 1 and cursor.export.is_open)
         )
-        if found is None or not has_page:
-            why = "this node no longer has that page of the export: start a new export"
-            return codec.encode_result(model.ErrorResult("export_ended", why))
-        found.used_at = now
-        if request.page != found.page:
-            export = found.export
+        if cursor is None or not has_page:
+            message = "this node no longer has that page of the export: start a new export"
+            return codec.encode_result(model.ErrorResult("export_ended", message))
+        cursor.used_at = now
+        if request.page != cursor.page:
+            export = cursor.export
             records, more = export.page(request.limit or PAGE_RECORDS)
-            found.response = codec.encode_result(
-                model.ExportPage(export.revision, name, export.size_bytes, records, more, export.checksum)
+            cursor.response = codec.encode_result(
+                model.ExportPage(export.revision, export_id, export.size_bytes, records, more, export.checksum)
             )
-            found.page = request.page
+            cursor.page = request.page
             if not more:
                 export.close()
-        return found.response
+        return cursor.response
 
     def stop(self) -> None:
         """Close all exports."""
         self._countdown.stop()
-        for found in self._under_way.values():
-            found.export.close()
-        self._under_way.clear()
+        for cursor in self._cursors.values():
+            cursor.export.close()
+        self._cursors.clear()
 
-    def _look(self) -> None:
-        idle_since = self._env.clock.monotonic() - IDLE_S
-        for name, found in list(self._under_way.items()):
-            if found.used_at <= idle_since:
-                found.export.close()
-                del self._under_way[name]
-        if self._under_way:
-            self._countdown.start(IDLE_S / 2, self._look)
+    def _close_idle(self) -> None:
+        cutoff = self._env.clock.monotonic() - IDLE_S
+        for export_id, cursor in list(self._cursors.items()):
+            if cursor.used_at <= cutoff:
+                cursor.export.close()
+                del self._cursors[export_id]
+        if self._cursors:
+            self._countdown.start(IDLE_S / 2, self._close_idle)

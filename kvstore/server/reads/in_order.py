@@ -36,14 +36,14 @@ class InOrder:
         else:
             self.waiting[call] = None
             if not self._slices.is_paused:
-                self._go_on(partial(self._slices.start, self._run_waiting))
+                self._step(partial(self._slices.start, self._run_waiting))
 
     def stop(self) -> None:
         """Cancel the suspended call, and run the queued ones to completion."""
         self._slices.cancel()
-        self._go_on(self._run_waiting)
+        self._step(self._run_waiting)
 
-    def _go_on(self, run_slice: Callable[[], None]) -> None:
+    def _step(self, run_slice: Callable[[], None]) -> None:
         self._is_running = True
         try:
             run_slice()
@@ -54,7 +54,7 @@ class InOrder:
 
     def _resume(self) -> None:
         if self._slices.is_paused:
-            self._go_on(self._slices.resume)
+            self._step(self._slices.resume)
 
     def _run_waiting(self) -> None:
         while self.waiting:

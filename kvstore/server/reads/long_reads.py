@@ -38,10 +38,12 @@ class LongReads:
         self._env = env
         self._time = time
         self._machine = machine
-        self._trying, self._running = Slices(), Slices()
+        self._trial, self._running = Slices(), Slices()
         self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
-        self._has_begun = self._is_due = False
-        self._slices = self._compacted = 0  # the running job's slice count, and the compacted revision at its start
+        self._job_started = self._is_scheduled = False
+        self._slice_count = self._compacted_error = (
+            0  # the running job's slice count, and the compacted revision at its start
+        )
         self.waiting = 0
 
     def run(self, connection: object, job: Job) -> None:
@@ -50,14 +52,14 @@ class LongReads:
         The read is queued directly if its connection already has a long read or its key is throttled.
         """
         if connection not in self._queues and job.caller not in self._time.waiting:
-            self._trying.start(job.run)
-            if not self._trying.is_paused:
+            self._trial.start(job.run)
+            if not self._trial.is_paused:
                 return
             if self._queues:
-                self._trying.cancel()
+                self._trial.cancel()
             else:
-                self._trying, self._running = self._running, self._trying
-                self._begun()
+                self._trial, self._running = self._running, self._trial
+                self._mark_started()
         self._queues.setdefault(connection, deque()).append(job)
         self.waiting += 1
         self._schedule()
@@ -70,23 +72,25 @@ class LongReads:
             for job in queue:
                 job.fail(error)
 
-    def _begun(self) -> None:
+    def _mark_started(self) -> None:
         machine = self._machine()
-        self._has_begun, self._slices, self._compacted = True, 0, machine.compacted_revision
+        self._job_started, self._slice_count, self._compacted_error = True, 0, machine.compacted_revision
         machine.paused_read = self._running
 
     def _schedule(self) -> None:
-        if self._queues and not self._is_due:
-            self._is_due = True
+        if self._queues and not self._is_scheduled:
+            self._is_scheduled = True
             self._env.scheduler.call_soon(self._run_slice)
 
-    def _may_go_on(self) -> bool:
+    def _select_queue(self) -> bool:
         """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
         queues, time = self._queues, self._time
-        if self._has_begun:  # pausing a running read whenever its key is over its share would make the client time out
+        if (
+            self._job_started
+        ):  # pausing a running read whenever its key is over its share would make the client time out
             if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
-            self._is_due = True
+            self._is_scheduled = True
             self._env.scheduler.call_later(THROTTLE_CHECK_S, self._run_slice)
             return False
         for connection, queue in queues.items():
@@ -97,17 +101,17 @@ class LongReads:
         return False
 
     def _run_slice(self) -> None:
-        self._is_due = False
-        if not self._queues or not self._may_go_on():
+        self._is_scheduled = False
+        if not self._queues or not self._select_queue():
             return
         connection, queue = next(iter(self._queues.items()))
-        job, began = queue[0], self._time.now()
+        job, started_at = queue[0], self._time.now()
         try:
             self._step(job)
         finally:
-            self._time.charge_step(job.caller, began)
+            self._time.charge_step(job.caller, started_at)
             if not self._running.is_paused:
-                self._has_begun = False
+                self._job_started = False
                 self.waiting -= 1
                 caller = queue.popleft().caller
                 del self._queues[connection]
@@ -119,14 +123,14 @@ class LongReads:
 
     def _step(self, job: Job) -> None:
         running = self._running
-        self._slices += 1
-        if not self._has_begun:
-            self._begun()
+        self._slice_count += 1
+        if not self._job_started:
+            self._mark_started()
             running.start(job.run)
-        elif not running.is_paused or (not job.is_scan and self._machine().compacted_revision != self._compacted):
+        elif not running.is_paused or (not job.is_scan and self._machine().compacted_revision != self._compacted_error):
             running.cancel()
             job.fail(Unavailable("this read was cancelled by a snapshot or a compaction; try again", code="overloaded"))
-        elif not job.is_scan and self._slices * work.SLICE_US > 2 * work.WORK_US_MAX:
+        elif not job.is_scan and self._slice_count * work.SLICE_US > 2 * work.WORK_US_MAX:
             running.cancel()  # history scans differ between replicas, so the work budget excludes them
             job.fail(Refused(TooMuchWork.message, code="range_too_large"))
         else:

@@ -34,7 +34,14 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.reads.exports import Exports
 from kvstore.server.reads.long_reads import Job, LongReads
-from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down, unreadable
+from kvstore.server.requests.replies import (
+    ClientConnection,
+    Reply,
+    error_response,
+    fair_share_error,
+    read_error,
+    shutdown_error,
+)
 from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
@@ -56,12 +63,12 @@ SLICE_BYTES = 4 * 1024 * 1024
 # Covers reads that scan many records but return little, such as counts.
 SLICE_S = 0.005
 # Reads that only return one page, and never need slicing.
-_SHORT = frozenset(
+_SHORT_READS = frozenset(
     {model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export, model.Report}
 )
 
 
-class Waiting(NamedTuple):
+class PendingRead(NamedTuple):
     """A validated read and its connection. Its time is charged to `account`.
 
     With `at_state_time`, commands run at the time of the last entry, which must have been proposed after the read
@@ -77,8 +84,8 @@ class Waiting(NamedTuple):
     at_state_time: bool = False
 
 
-class _Behind(NamedTuple):
-    read: Waiting
+class _RevisionWaiter(NamedTuple):
+    read: PendingRead
     min_revision: int
     deadline: float
 
@@ -110,37 +117,37 @@ class Reads:
         self._machine = machine
         self._failure = failure
         self._exports = Exports(env, machine)
-        self.long = LongReads(env, machine, time)
+        self.long_reads = LongReads(env, machine, time)
         self._time = time
-        self._held: list[Waiting] = []  # ready, but their keys are over their time share
+        self._throttled: list[PendingRead] = []  # ready, but their keys are over their time share
         self.followers = BackupFollowers(env.clock, machine)
-        self._collecting: list[Waiting] = []
+        self._next_round: list[PendingRead] = []
         self._rounds = 0
-        self._under_way = 0
+        self._in_flight = 0
         self._round_due = False
-        self._ready: FairQueue[Waiting] = FairQueue()
+        self._ready: FairQueue[PendingRead] = FairQueue()
         self._usage = Usage()
         self._serve_due = False
-        self._behind: list[_Behind] = []
-        self._behind_lowest = 0
-        self._behind_countdown = Countdown(env.scheduler.call_later)
+        self._behind: list[_RevisionWaiter] = []
+        self._lowest_awaited_revision = 0
+        self._catch_up_timer = Countdown(env.scheduler.call_later)
         self._is_stopped = False
 
     @property
     def waiting(self) -> int:
-        ready = len(self._ready) + len(self._held)
-        return len(self._collecting) + self._under_way + ready + len(self._behind) + self.long.waiting
+        ready = len(self._ready) + len(self._throttled)
+        return len(self._next_round) + self._in_flight + ready + len(self._behind) + self.long_reads.waiting
 
-    def linearizable(self, read: Waiting) -> None:
-        if self._full(read):
+    def linearizable(self, read: PendingRead) -> None:
+        if self._reject_if_full(read):
             return
-        self._collecting.append(read)
+        self._next_round.append(read)
         if not self._round_due and self._rounds < ROUNDS_MAX:
             self._round_due = True
-            self._env.scheduler.call_soon(self._round)
+            self._env.scheduler.call_soon(self._start_round)
 
-    def local(self, read: Waiting, min_revision: int) -> None:
-        if self._full(read):
+    def local(self, read: PendingRead, min_revision: int) -> None:
+        if self._reject_if_full(read):
             return
         if self._machine().revision >= min_revision:
             # Batch it with the other reads that arrive in this loop iteration.
@@ -148,64 +155,66 @@ class Reads:
             self._serve_soon()
             return
         deadline = self._env.clock.monotonic() + CATCH_UP_S
-        self._behind_lowest = min(min_revision, self._behind_lowest) if self._behind else min_revision
-        self._behind.append(_Behind(read, min_revision, deadline))
-        if not self._behind_countdown.runs:
-            self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
+        self._lowest_awaited_revision = (
+            min(min_revision, self._lowest_awaited_revision) if self._behind else min_revision
+        )
+        self._behind.append(_RevisionWaiter(read, min_revision, deadline))
+        if not self._catch_up_timer.runs:
+            self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)
 
     def applied(self) -> None:
         """Serve the reads whose minimum revision has now been applied."""
         if not self._behind:
             return
         revision = self._machine().revision
-        if revision < self._behind_lowest:
+        if revision < self._lowest_awaited_revision:
             return
-        now_served = [entry.read for entry in self._behind if entry.min_revision <= revision]
+        ready = [entry.read for entry in self._behind if entry.min_revision <= revision]
         self._behind = [entry for entry in self._behind if entry.min_revision > revision]
-        self._behind_lowest = min((entry.min_revision for entry in self._behind), default=0)
-        self._enqueue(now_served)
+        self._lowest_awaited_revision = min((entry.min_revision for entry in self._behind), default=0)
+        self._enqueue(ready)
 
     def stop(self) -> None:
         """Reject all pending reads. The object cannot be used afterwards."""
         self._is_stopped = True
         self._exports.stop()
-        self.long.stop(shutting_down())
-        waiting = [*self._collecting, *self._ready, *self._held, *(entry.read for entry in self._behind)]
-        self._collecting, self._held, self._behind = [], [], []
+        self.long_reads.stop(shutdown_error())
+        waiting = [*self._next_round, *self._ready, *self._throttled, *(entry.read for entry in self._behind)]
+        self._next_round, self._throttled, self._behind = [], [], []
         self._ready.clear()
-        self._behind_countdown.stop()
-        self._refuse(waiting, shutting_down())
+        self._catch_up_timer.stop()
+        self._reject(waiting, shutdown_error())
 
     # --- barriers -----------------------------------------------------------------------------------------------------
 
-    def _round(self) -> None:
+    def _start_round(self) -> None:
         self._round_due = False
-        if not self._collecting:
+        if not self._next_round:
             return
-        reads, self._collecting = self._collecting, []
+        reads, self._next_round = self._next_round, []
         self._rounds += 1
-        self._under_way += len(reads)
-        began = self._env.clock.monotonic()
+        self._in_flight += len(reads)
+        started_at = self._env.clock.monotonic()
 
-        def passed(error: KvError | None) -> None:
+        def on_barrier(error: KvError | None) -> None:
             self._rounds -= 1
-            self._under_way -= len(reads)
-            self._note_if_slow(reads[0], began, len(reads))
-            if self._collecting and not self._round_due:
+            self._in_flight -= len(reads)
+            self._record_if_slow(reads[0], started_at, len(reads))
+            if self._next_round and not self._round_due:
                 self._round_due = True
-                self._env.scheduler.call_soon(self._round)
+                self._env.scheduler.call_soon(self._start_round)
             if error is None:
                 self._enqueue(reads)
             else:
                 for read in reads:
                     self._usage.add(read.caller, -1)
-                self._refuse(reads, error)
+                self._reject(reads, error)
 
-        self._raft.read_index(passed)
+        self._raft.read_index(on_barrier)
 
     # --- serving ------------------------------------------------------------------------------------------------------
 
-    def _enqueue(self, reads: list[Waiting]) -> None:
+    def _enqueue(self, reads: list[PendingRead]) -> None:
         self._ready.extend(reads)
         if not self._serve_due:
             self._serve()
@@ -214,33 +223,33 @@ class Reads:
         """Serve ready reads in order, for one time slice."""
         self._serve_due = False
         ready, time = self._ready, self._time
-        account, began = next(iter(ready)).account if ready else ADMINS, time.now()
-        until = began + SLICE_S
+        account, started_at = next(iter(ready)).account if ready else ADMINS, time.now()
+        deadline = started_at + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
         if count > 1:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
-            if time.waiting and time.must_wait(read.account, self._release):
-                self._held.append(read)
+            if time.waiting and time.must_wait(read.account, self._release_throttled):
+                self._throttled.append(read)
                 continue
             self._usage.add(read.caller, -1)
             if read.connection is not None and read.connection.congested:
-                read.connection.postpone(partial(self._respond_late, read))
+                read.connection.postpone(partial(self._serve_postponed, read))
                 continue
             if read.account != account:
-                account, began = read.account, time.charge_step(account, began)
-            served_bytes += self._begin(read)
-            if served_bytes >= SLICE_BYTES or time.now() >= until:
+                account, started_at = read.account, time.charge_step(account, started_at)
+            served_bytes += self._dispatch(read)
+            if served_bytes >= SLICE_BYTES or time.now() >= deadline:
                 break
-        time.charge_step(account, began)
+        time.charge_step(account, started_at)
         if ready:
             self._serve_soon()
 
-    def _release(self) -> None:
-        self._ready.extend(self._held)
-        self._held.clear()
+    def _release_throttled(self) -> None:
+        self._ready.extend(self._throttled)
+        self._throttled.clear()
         self._serve_soon()
 
     def _serve_soon(self) -> None:
@@ -254,52 +263,58 @@ class Reads:
         with suppress(OSError):
             self._machine().prefetch([read.request for read in islice(self._ready, count)])
 
-    def _respond_late(self, read: Waiting) -> None:
+    def _serve_postponed(self, read: PendingRead) -> None:
         """Serve a read that was postponed by congestion. After `stop`, reject it, because the state may be stale."""
         if self._is_stopped:
-            self._refuse([read], shutting_down())
+            self._reject([read], shutdown_error())
         else:
-            self._begin(read)
+            self._dispatch(read)
 
-    def _begin(self, read: Waiting) -> int:
+    def _dispatch(self, read: PendingRead) -> int:
         """Serve a read. Return the size of its result, or 0 if it may be long and was handed to `LongReads`."""
         request = read.request
-        if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
+        if (
+            (type(request) is model.Range and request.end is None)
+            or type(request) in _SHORT_READS
+            or is_few_keys(request)
+        ):
             return self._respond(read)
         self._usage.add(read.caller)
-        began = self._env.clock.monotonic()
-        job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.account)
-        self.long.run(read.connection, job)
+        started_at = self._env.clock.monotonic()
+        job = Job(
+            partial(self._run_long, read, started_at), partial(self._fail_long, read, started_at), caller=read.account
+        )
+        self.long_reads.run(read.connection, job)
         return 0
 
-    def _run_long(self, read: Waiting, began: float) -> None:
+    def _run_long(self, read: PendingRead, started_at: float) -> None:
         if read.connection is not None and read.connection.congested:
-            read.connection.postpone(partial(self._respond_late, read))
+            read.connection.postpone(partial(self._serve_postponed, read))
         else:
             self._respond(read)
-            self._note_if_slow(read, began)
+            self._record_if_slow(read, started_at)
         self._usage.add(read.caller, -1)
 
-    def _fail_long(self, read: Waiting, began: float, error: KvError) -> None:
-        self._note_if_slow(read, began)
+    def _fail_long(self, read: PendingRead, started_at: float, error: KvError) -> None:
+        self._record_if_slow(read, started_at)
         self._usage.add(read.caller, -1)
-        read.reply(refusal(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
+        read.reply(error_response(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
 
-    def _note_if_slow(self, read: Waiting, began: float, together: int = 1) -> None:
-        seconds = self._env.clock.monotonic() - began
+    def _record_if_slow(self, read: PendingRead, started_at: float, batch_size: int = 1) -> None:
+        seconds = self._env.clock.monotonic() - started_at
         if seconds >= SLOW_S:
             actor = NOBODY if read.connection is None else read.connection.actor
-            self._slow.read(seconds, read.request, actor, together)
+            self._slow.read(seconds, read.request, actor, batch_size)
 
-    def _respond(self, read: Waiting) -> int:
+    def _respond(self, read: PendingRead) -> int:
         """Execute a read, send the response, and return the size of the result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
         is_commands = type(request) is model.RunCommands  # each block is authorised separately
-        refused = None if is_commands else self._machine().refusal(request, actor)
-        if refused is not None:
-            read.reply(codec.Answer(read.id, Raw(refused)))
-            return len(refused)
+        rejection = None if is_commands else self._machine().refusal(request, actor)
+        if rejection is not None:
+            read.reply(codec.Answer(read.id, Raw(rejection)))
+            return len(rejection)
         try:
             if type(request) is model.Range:
                 result = self._machine().read(request)
@@ -314,7 +329,7 @@ class Reads:
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.caller)
             elif type(request) is model.ReadChanges:
-                self.followers.asked(request)
+                self.followers.record_poll(request)
                 result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
             else:
                 result = self._machine().read(request)
@@ -322,40 +337,38 @@ class Reads:
             read.reply(self._failure(read.id, error))
             return 0
         except OSError as error:  # the disk failed
-            read.reply(self._failure(read.id, unreadable(error)))
+            read.reply(self._failure(read.id, read_error(error)))
             return 0
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)
 
     # --- rejecting ----------------------------------------------------------------------------------------------------
 
-    def _full(self, read: Waiting) -> bool:
+    def _reject_if_full(self, read: PendingRead) -> bool:
         """Reject the read and return True if there is no capacity for it. Otherwise, count it as pending."""
         if self._usage.allows(WAITING_MAX, read.caller):
             self._usage.add(read.caller)
             return False
-        all_used = Unavailable(f"{WAITING_MAX} reads are already waiting; try again", code="overloaded")
-        self._refuse([read], all_used if read.caller == ADMINS else share_used("waiting reads"))
+        overloaded = Unavailable(f"{WAITING_MAX} reads are already waiting; try again", code="overloaded")
+        self._reject([read], overloaded if read.caller == ADMINS else fair_share_error("waiting reads"))
         return True
 
-    def _refuse(self, reads: list[Waiting], error: KvError) -> None:
+    def _reject(self, reads: list[PendingRead], error: KvError) -> None:
         for read in reads:
             read.reply(self._failure(read.id, error))
 
-    def _give_up_late(self) -> None:
+    def _expire_revision_waiters(self) -> None:
         now = self._env.clock.monotonic()
-        late = [entry for entry in self._behind if entry.deadline <= now]
-        if late:
+        expired = [entry for entry in self._behind if entry.deadline <= now]
+        if expired:
             self._behind = [entry for entry in self._behind if entry.deadline > now]
-            held = self._machine().revision
-            for entry in late:
+            revision = self._machine().revision
+            for entry in expired:
                 self._usage.add(entry.read.caller, -1)
                 if self._raft.is_leader:
                     self.linearizable(entry.read)
                     continue
-                message = (
-                    f"this replica is at revision {held}, but the read requires {entry.min_revision}; use another node"
-                )
+                message = f"this replica is at revision {revision}, but the read requires {entry.min_revision}; use another node"
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:
-            self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
+            self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)

@@ -57,7 +57,14 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import key_revoked
 from kvstore.server.reads.in_order import InOrder, in_order
-from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down, unreadable
+from kvstore.server.requests.replies import (
+    ClientConnection,
+    Reply,
+    error_response,
+    fair_share_error,
+    read_error,
+    shutdown_error,
+)
 from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
@@ -73,17 +80,17 @@ FRAME_BYTES = 64 * 1024
 # The event bytes that a connection may receive per loop iteration, equal to the listener's congestion threshold. The
 # window limits only one watch, so thousands of watches that match a large event could otherwise exceed the listener's
 # limit on unread bytes.
-GATHERED_BYTES_MAX = 1024 * 1024
+UNSENT_BYTES_MAX = 1024 * 1024
 # The number of queued watches to resume initially, at one full frame each. If thousands resumed together, most would
 # find the connection full again. The batch size doubles while there is room.
-ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
+INITIAL_RESUME_BATCH = UNSENT_BYTES_MAX // FRAME_BYTES
 # A slice of history ends after `SLICE_CHANGES` changes (1 ms if no watch matches), or after `SLICE_S` if many watches
 # match or previous values must be looked up. Revisions with more changes are always read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
 # Limits for `_watched_keys`. With more prefix and range watches, most changes match one anyway. Searching this many
 # keys takes about 2 ms.
-_FEW_RANGES, _FEW_KEYS = 32, 4096
+_PREFILTER_RANGES_MAX, _PREFILTER_KEYS_MAX = 32, 4096
 # The cost of opening or closing a watch or searching the ranges, and of sending events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
 # The interval between progress notifications, which let an idle watch resume from an uncompacted revision. The same
@@ -124,15 +131,15 @@ class _Watcher:
         self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
-        self.gathered_bytes = 0  # the size of its watches' unsent events
+        self.unsent_bytes = 0  # the size of its watches' unsent events
         self.queue: dict[_Watch, None] = {}  # paused watches that have credit and are waiting for room, FIFO
-        self.waits_for_room = False  # whether a callback will resume the queue
-        self.admits = ADMITTED_FIRST
-        self.told_revision = -1
+        self.resume_scheduled = False  # whether a callback will resume the queue
+        self.resume_batch_size = INITIAL_RESUME_BATCH
+        self.notified_revision = -1
 
     @property
     def has_room(self) -> bool:
-        return self.gathered_bytes < GATHERED_BYTES_MAX and not self.connection.congested
+        return self.unsent_bytes < UNSENT_BYTES_MAX and not self.connection.congested
 
 
 class _Watch:
@@ -167,9 +174,9 @@ class _Watch:
         self.credit = frame.window_bytes
         self.state = _State.BEHIND
         self.place = place_of(first)
-        self.has_part = False  # whether the last revision was only partly sent
+        self.mid_revision = False  # whether the last revision was only partly sent
         self.serial = serial
-        self._newest = 0  # the revision of its last event
+        self._last_revision = 0  # the revision of its last event
         self._pending: list[Raw] = []
         self._pending_bytes = 0
 
@@ -177,14 +184,14 @@ class _Watch:
     def has_room(self) -> bool:
         return self.credit > self._pending_bytes and self.watcher.has_room
 
-    def add(self, changed: Changed, event: bytes) -> None:
+    def add(self, change: Changed, event: bytes) -> None:
         if self._pending and self._pending_bytes + len(event) > FRAME_BYTES:
-            self.flush(changed.place)
+            self.flush(change.place)
         self._pending.append(Raw(event))
         self._pending_bytes += len(event)
-        self.watcher.gathered_bytes += len(event)
-        self._newest = changed.revision
-        self.place = changed.after
+        self.watcher.unsent_bytes += len(event)
+        self._last_revision = change.revision
+        self.place = change.after
 
     def flush(self, place: Place) -> None:
         """Send the pending events, which brings the client up to `place`.
@@ -192,20 +199,20 @@ class _Watch:
         If a partly sent revision has no more matching events, an empty frame marks it as complete.
         """
         revision = revision_of(place)
-        more = revision == self._newest
-        if not self._pending and (more or not self.has_part):
+        more = revision == self._last_revision
+        if not self._pending and (more or not self.mid_revision):
             return
         size_bytes = self._pending_bytes
-        through = revision if more else revision - 1
+        through_revision = revision if more else revision - 1
         self.credit -= size_bytes
-        self.watcher.gathered_bytes -= size_bytes
+        self.watcher.unsent_bytes -= size_bytes
         frame = codec.RawWatchEvents(
-            self.id, through, self._pending, size_bytes, more, self.watcher.machine().fingerprint
+            self.id, through_revision, self._pending, size_bytes, more, self.watcher.machine().fingerprint
         )
         self.watcher.connection.push(frame)
         self._pending = []
         self._pending_bytes = 0
-        self.has_part = more
+        self.mid_revision = more
 
 
 class _Index:
@@ -215,13 +222,13 @@ class _Index:
         self._keys: dict[bytes, dict[_Watch, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[_Watch, None]]] = {}
         self._ranges = IntervalTree()
-        self.wide: dict[_Watch, None] = {}  # prefix and range watches
+        self.multi_key: dict[_Watch, None] = {}  # prefix and range watches
 
     def watched(self, keys: list[bytes]) -> set[bytes]:
         """Return the keys that match any watch. Costs a binary search per prefix or range watch."""
         watched = self._keys.keys() & keys
         keys.sort()
-        for watch in self.wide:
+        for watch in self.multi_key:
             watched.update(keys[bisect_left(keys, watch.start) : bisect_left(keys, watch.end or _ABOVE_ALL_KEYS)])
         return watched
 
@@ -251,15 +258,15 @@ class _Index:
         if self._ranges:
             keys = paced_sorted(keys)
             for interval in paced(paced_sorted(self._ranges, key=lambda interval: interval.data.serial), 1):
-                at = bisect_left(keys, interval.begin)
-                if at < len(keys) and keys[at] < interval.end:
+                index = bisect_left(keys, interval.begin)
+                if index < len(keys) and keys[index] < interval.end:
                     yield interval.data
 
     def add(self, watch: _Watch) -> None:
         if watch.end is None:
             self._keys.setdefault(watch.start, {})[watch] = None
             return
-        self.wide[watch] = None
+        self.multi_key[watch] = None
         if watch.end == model.prefix_end(watch.start):
             prefixes = self._prefixes.setdefault(len(watch.start), {})
             prefixes.setdefault(watch.start, {})[watch] = None
@@ -271,7 +278,7 @@ class _Index:
         if watch.end is None:
             _discard(self._keys, watch.start, watch)
             return
-        del self.wide[watch]
+        del self.multi_key[watch]
         if watch.end == model.prefix_end(watch.start):
             prefixes = self._prefixes[len(watch.start)]
             _discard(prefixes, watch.start, watch)
@@ -289,7 +296,7 @@ def _discard(watches: dict[bytes, dict[_Watch, None]], key: bytes, watch: _Watch
 
 
 # (connection, watch id) -> (frame, reply, caller)
-_Arrivals = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
+_PendingWatches = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
 
 
 class WatchHub:
@@ -315,15 +322,15 @@ class WatchHub:
         self._usage = Usage()  # watches that are open or waiting for a barrier
         self._behind: dict[_Watch, None] = {}  # in catch-up order
         self._catch_up_due = False
-        self._arriving: _Arrivals = {}  # waiting for the next barrier
-        self._opening: _Arrivals = {}  # waiting for the barrier in flight
-        self._barrier_under_way = False
+        self._arriving: _PendingWatches = {}  # waiting for the next barrier
+        self._opening: _PendingWatches = {}  # waiting for the barrier in flight
+        self._barrier_in_flight = False
         self._serials = itertools.count()
         self._leaderless_since: float | None = None
         self._leaderless = False
         self._stopped = self._must_authorize = False
         self.order = InOrder(env.scheduler)
-        self._sweeping = Countdown(env.scheduler.call_later)
+        self._sweep_timer = Countdown(env.scheduler.call_later)
 
     @property
     def count(self) -> int:
@@ -336,18 +343,18 @@ class WatchHub:
         return sum(watch.state is not live for watcher in self._watchers.values() for watch in watcher.watches.values())
 
     def start(self) -> None:
-        self._sweeping.start(PROGRESS_S, self._sweep)
+        self._sweep_timer.start(PROGRESS_S, self._sweep)
 
     def stop(self) -> None:
         """Close all watches, and reject new ones from now on."""
         self._stopped = True
-        self._sweeping.stop()
+        self._sweep_timer.stop()
         self.order.stop()
-        self._end_all(shutting_down())
-        for arrivals in (self._opening, self._arriving):
-            for frame, reply, _ in arrivals.values():
-                reply(self._failure(frame.id, shutting_down()))
-            arrivals.clear()
+        self._close_all(shutdown_error())
+        for pending in (self._opening, self._arriving):
+            for frame, reply, _ in pending.values():
+                reply(self._failure(frame.id, shutdown_error()))
+            pending.clear()
 
     # --- client requests ----------------------------------------------------------------------------------------------
 
@@ -355,29 +362,29 @@ class WatchHub:
     def open(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         try:
             limits.check_watch(frame.start, frame.end, frame.from_revision, frame.window_bytes)
-            self._check_room(frame, connection)
+            self._check_can_add(frame, connection)
             if (connection, frame.id) in self._arriving or (connection, frame.id) in self._opening:
-                raise _id_taken(frame.id)
+                raise _duplicate_id_error(frame.id)
         except Refused as error:
-            reply(refusal(frame.id, error))
+            reply(error_response(frame.id, error))
             return
         caller = self._machine().access.caller(connection.actor)
-        may_begin = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
+        can_skip_barrier = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
         if self._stopped:
-            reply(self._failure(frame.id, shutting_down()))
+            reply(self._failure(frame.id, shutdown_error()))
         elif self._leaderless:
-            reply(self._failure(frame.id, _leaderless()))
+            reply(self._failure(frame.id, _no_leader_error()))
         elif not self._usage.allows(WATCHES_MAX, ADMINS):
             message = f"{WATCHES_MAX} watches are open on this node; use another node"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
         elif not self._usage.allows(WATCHES_MAX, caller):
-            reply(self._failure(frame.id, share_used("the watches of this node")))
-        elif may_begin and (frame.fingerprint or (0,))[0] <= self._revision:
+            reply(self._failure(frame.id, fair_share_error("the watches of this node")))
+        elif can_skip_barrier and (frame.fingerprint or (0,))[0] <= self._revision:
             self._open_now(frame, reply, connection)
         else:
             self._arriving[connection, frame.id] = frame, reply, caller
             self._usage.add(caller)
-            self._barrier()
+            self._start_barrier()
 
     def credit(self, frame: codec.WatchCredit, connection: ClientConnection) -> None:
         watch = self._find(frame.id, connection)
@@ -396,11 +403,11 @@ class WatchHub:
         if watch is not None:
             self._remove(watch)
             return
-        for arrivals in (self._arriving, self._opening):
-            if (connection, frame.id) in arrivals:
-                arriving, reply, caller = arrivals.pop((connection, frame.id))
+        for pending in (self._arriving, self._opening):
+            if (connection, frame.id) in pending:
+                request, reply, caller = pending.pop((connection, frame.id))
                 self._usage.add(caller, -1)
-                reply(codec.Failure(arriving.id, "closed", "the watch was cancelled before it opened"))
+                reply(codec.Failure(request.id, "closed", "the watch was cancelled before it opened"))
 
     @in_order
     def gone(self, connection: ClientConnection) -> None:
@@ -409,19 +416,19 @@ class WatchHub:
         if watcher is not None:
             for watch in tuple(watcher.watches.values()):
                 self._remove(watch)
-        for arrivals in (self._arriving, self._opening):
-            for key in [key for key in arrivals if key[0] is connection]:
-                self._usage.add(arrivals.pop(key)[2], -1)
+        for pending in (self._arriving, self._opening):
+            for key in [key for key in pending if key[0] is connection]:
+                self._usage.add(pending.pop(key)[2], -1)
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
-    def _check_room(self, frame: codec.Watch, connection: ClientConnection) -> None:
+    def _check_can_add(self, frame: codec.Watch, connection: ClientConnection) -> None:
         """Raise `Refused` if the watch id is in use or the connection has too many watches."""
         watcher = self._watchers.get(connection)
         if watcher is None:
             return
         if frame.id in watcher.watches:
-            raise _id_taken(frame.id)
+            raise _duplicate_id_error(frame.id)
         if len(watcher.watches) >= WATCHES_PER_CONNECTION_MAX:
             raise Refused(
                 f"{WATCHES_PER_CONNECTION_MAX} watches are open on this connection; watch a prefix, or open another "
@@ -429,21 +436,21 @@ class WatchHub:
                 code="too_many_watches",
             )
 
-    def _check_rights(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
+    def _check_permissions(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
         """Raise `Refused` (`access_denied` or `unauthenticated`) if the client may not watch this range."""
-        rights = self._machine().access.rights(connection.actor)
-        if rights is None:
+        permissions = self._machine().access.rights(connection.actor)
+        if permissions is None:
             raise key_revoked()
-        rights.check_read(start, end)
+        permissions.check_read(start, end)
 
-    def _barrier(self) -> None:
-        if self._barrier_under_way:
+    def _start_barrier(self) -> None:
+        if self._barrier_in_flight:
             return
-        self._barrier_under_way = True
+        self._barrier_in_flight = True
         self._opening, self._arriving = self._arriving, {}
 
-        def passed(error: KvError | None) -> None:
-            self._barrier_under_way = False
+        def on_barrier(error: KvError | None) -> None:
+            self._barrier_in_flight = False
             opening, self._opening = self._opening, {}
             for (connection, watch_id), (frame, reply, caller) in opening.items():
                 self._usage.add(caller, -1)
@@ -452,22 +459,22 @@ class WatchHub:
                 else:
                     self._open_now(frame, reply, connection)
             if self._arriving:
-                self._barrier()
+                self._start_barrier()
 
-        self._raft.read_index(partial(self.order.run, passed))
+        self._raft.read_index(partial(self.order.run, on_barrier))
 
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         pace(_WATCH_US)
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
         except OSError as error:
-            reply(self._failure(frame.id, unreadable(error)))
+            reply(self._failure(frame.id, read_error(error)))
             return
         newest = self._machine().revision
         first = frame.from_revision or newest + 1
         try:
-            self._check_rights(frame.start, frame.end, connection)
-            self._check_room(frame, connection)
+            self._check_permissions(frame.start, frame.end, connection)
+            self._check_can_add(frame, connection)
             if is_lost:
                 raise Refused(
                     "the cluster has lost changes that this watch may have seen, because its disks were rolled back to "
@@ -481,16 +488,16 @@ class WatchHub:
                     code="revision_in_future",
                 )
             if first <= self._machine().compacted_revision:
-                raise _compacted(first, self._machine().compacted_revision)
+                raise _compacted_error(first, self._machine().compacted_revision)
         except Refused as error:
-            reply(refusal(frame.id, error))
+            reply(error_response(frame.id, error))
             return
         watcher = self._watchers.get(connection)
         if watcher is None:
             watcher = self._watchers[connection] = _Watcher(connection, self._machine)
         watch = _Watch(frame, watcher, first, next(self._serials))
         watcher.watches[watch.id] = watch
-        watcher.told_revision = -1  # send progress in the next sweep, even if the watch is idle
+        watcher.notified_revision = -1  # send progress in the next sweep, even if the watch is idle
         self._count += 1
         self._usage.add(watcher.caller)
         self._index.add(watch)
@@ -503,8 +510,8 @@ class WatchHub:
     def _send_missed(self, watch: _Watch) -> None:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
         first, missed = revision_of(watch.place), None
-        is_between_changes = watch.end is None and not watch.has_part and first <= self._revision
-        if is_between_changes and watch.has_room and watch.watcher.account not in self._time.waiting:
+        can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
+        if can_use_record and watch.has_room and watch.watcher.account not in self._time.waiting:
             pace(_WATCH_US)
             with suppress(OSError):  # reading the history will report the error
                 missed = self._machine().changes_of(watch.start, first)
@@ -513,9 +520,9 @@ class WatchHub:
             self._behind[watch] = None
             self._schedule()
             return
-        for changed in missed:
-            if watch.wants_puts and changed.revision <= self._revision:  # later changes are delivered live
-                watch.add(changed, event := self._machine().event(changed, watch.prev))
+        for change in missed:
+            if watch.wants_puts and change.revision <= self._revision:  # later changes are delivered live
+                watch.add(change, event := self._machine().event(change, watch.prev))
                 pace(len(event) // _SENT_BYTES_PER_US)
         watch.flush(place_of(self._revision + 1))
         watch.state = _State.LIVE
@@ -539,15 +546,15 @@ class WatchHub:
         self._behind.pop(watch, None)
         watcher.queue.pop(watch, None)
 
-    def _end(self, watch: _Watch, error: KvError) -> None:
+    def _close(self, watch: _Watch, error: KvError) -> None:
         self._remove(watch)
         watch.watcher.connection.push(self._failure(watch.id, error))
 
-    def _end_all(self, error: KvError) -> None:
-        for watch in self._all():
-            self._end(watch, error)
+    def _close_all(self, error: KvError) -> None:
+        for watch in self._all_watches():
+            self._close(watch, error)
 
-    def _all(self) -> Iterable[_Watch]:
+    def _all_watches(self) -> Iterable[_Watch]:
         """Return a paced copy of all watches, so that the caller may remove them while iterating."""
         return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
 
@@ -560,11 +567,11 @@ class WatchHub:
     def _authorize(self) -> None:
         while self._must_authorize:
             self._must_authorize = False
-            for watch in self._all():
+            for watch in self._all_watches():
                 try:
-                    self._check_rights(watch.start, watch.end, watch.watcher.connection)
+                    self._check_permissions(watch.start, watch.end, watch.watcher.connection)
                 except Refused as error:
-                    self._end(watch, error)
+                    self._close(watch, error)
 
     # --- delivering ---------------------------------------------------------------------------------------------------
 
@@ -587,7 +594,7 @@ class WatchHub:
         if keys is None or keys:
             changes = machine.fresh_changes(first, SLICE_CHANGES, keys)
             if not changes:  # after a snapshot, a very large batch or skipped revisions
-                self._all_fall_behind(first, revision)
+                self._mark_all_behind(first, revision)
             else:
                 self._deliver(changes, _State.LIVE, 0, place_of(revision + 1))
         self._revision = revision
@@ -600,16 +607,20 @@ class WatchHub:
         """
         if not self._count:
             return set()
-        keys = self._machine().fresh_keys(first, _FEW_KEYS) if len(self._index.wide) <= _FEW_RANGES else None
+        keys = (
+            self._machine().fresh_keys(first, _PREFILTER_KEYS_MAX)
+            if len(self._index.multi_key) <= _PREFILTER_RANGES_MAX
+            else None
+        )
         return self._index.watched(keys) if keys else None
 
-    def _all_fall_behind(self, first: int, newest: int) -> None:
+    def _mark_all_behind(self, first: int, newest: int) -> None:
         """Make the live watches read revisions `first` to `newest` from history."""
-        for watch in self._all():
+        for watch in self._all_watches():
             if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
-                self._fall_behind(watch, first)
+                self._mark_behind(watch, first)
 
-    def _fall_behind(self, watch: _Watch, first: int) -> None:
+    def _mark_behind(self, watch: _Watch, first: int) -> None:
         """Make a watch read from history, starting at revision `first` or its own position, whichever is later."""
         watch.place = max(watch.place, place_of(first))
         watch.flush(watch.place)
@@ -630,30 +641,30 @@ class WatchHub:
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
         place, time = first, self._time
-        began, waiting, matched = time.now(), time.waiting, list[int]()
-        for changed in changes:
-            if isinstance(changed, LargeRevision):
-                self._pass_over(changed)
-                place = place_of(changed.revision + 1)
+        started_at, throttled, matched_accounts = time.now(), time.waiting, list[int]()
+        for change in changes:
+            if isinstance(change, LargeRevision):
+                self._defer_large_revision(change)
+                place = place_of(change.revision + 1)
                 continue
-            here, place = changed.place, changed.after
+            change_place, place = change.place, change.after
             encoded: dict[bool, bytes] = {}
-            for watch in matching(changed.key):
+            for watch in matching(change.key):
                 pace(2)
-                matched.append(account := watch.watcher.account)
-                if account in waiting and watch.state is state and watch.place >= first:
-                    self._pause_watch(watch, max(watch.place, here))
-                if watch.state is not state or not first <= watch.place <= here:
+                matched_accounts.append(account := watch.watcher.account)
+                if account in throttled and watch.state is state and watch.place >= first:
+                    self._pause_watch(watch, max(watch.place, change_place))
+                if watch.state is not state or not first <= watch.place <= change_place:
                     continue
-                if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
+                if not (watch.wants_deletes if change.deleted else watch.wants_puts):
                     continue
-                if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
-                    self._pause_watch(watch, here)
+                if not watch.has_room or (state is _State.BEHIND and change.revision <= machine.compacted_revision):
+                    self._pause_watch(watch, change_place)
                     continue
                 event = encoded.get(watch.prev)
                 if event is None:
-                    event = encoded[watch.prev] = encode(changed, watch.prev)
-                watch.add(changed, event)
+                    event = encoded[watch.prev] = encode(change, watch.prev)
+                watch.add(change, event)
                 pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
         assert place > first, f"no history from position {first}"
@@ -661,18 +672,18 @@ class WatchHub:
         for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(place)
-        if matched and state is _State.LIVE:
+        if matched_accounts and state is _State.LIVE:
             now = time.now()
-            for account, count in Counter(matched).items():
-                time.charge(account, min(now - began, STEP_S_MAX) * count / len(matched), now)
+            for account, count in Counter(matched_accounts).items():
+                time.charge(account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
         return place
 
-    def _pass_over(self, large: LargeRevision) -> None:
+    def _defer_large_revision(self, large: LargeRevision) -> None:
         """Make the live watches that match a large revision read it from history. The others skip it."""
         for watch in self._index.matching_any(large.keys):
             pace(2)
             if watch.state is _State.LIVE and revision_of(watch.place) <= large.revision:
-                self._fall_behind(watch, large.revision)
+                self._mark_behind(watch, large.revision)
 
     # --- flow control -------------------------------------------------------------------------------------------------
 
@@ -689,11 +700,11 @@ class WatchHub:
 
     def _wait_for_room(self, watcher: _Watcher) -> None:
         # Either the key is throttled, or the connection is (or is about to be) full. Both trigger a callback.
-        if not watcher.waits_for_room:
-            watcher.waits_for_room = True
-            watcher.admits = ADMITTED_FIRST
-            if not self._time.must_wait(watcher.account, partial(self._admit_more, watcher)):
-                watcher.connection.postpone(lambda: self._admit(watcher))
+        if not watcher.resume_scheduled:
+            watcher.resume_scheduled = True
+            watcher.resume_batch_size = INITIAL_RESUME_BATCH
+            if not self._time.must_wait(watcher.account, partial(self._resume_next_batch, watcher)):
+                watcher.connection.postpone(lambda: self._resume_batch(watcher))
 
     @in_order
     def _resume(self, watch: _Watch) -> None:
@@ -701,34 +712,34 @@ class WatchHub:
         watcher = watch.watcher
         if watch.state is _State.PAUSED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
             watcher.queue[watch] = None
-            if not watcher.waits_for_room:
-                self._admit_or_wait(watcher)
+            if not watcher.resume_scheduled:
+                self._resume_or_wait(watcher)
 
-    def _admit_or_wait(self, watcher: _Watcher) -> None:
+    def _resume_or_wait(self, watcher: _Watcher) -> None:
         if watcher.has_room and watcher.account not in self._time.waiting:
-            self._admit(watcher)
+            self._resume_batch(watcher)
         else:
             self._wait_for_room(watcher)
 
     @in_order
-    def _admit(self, watcher: _Watcher) -> None:
+    def _resume_batch(self, watcher: _Watcher) -> None:
         """Resume a batch of queued watches, and schedule the next batch."""
-        began = self._time.now()
-        for watch in paced(tuple(islice(watcher.queue, watcher.admits)), 1):
+        started_at = self._time.now()
+        for watch in paced(tuple(islice(watcher.queue, watcher.resume_batch_size)), 1):
             del watcher.queue[watch]
             self._index.add(watch)
             self._send_missed(watch)
-        self._time.charge_step(watcher.account, began)
-        watcher.waits_for_room = bool(watcher.queue)
-        watcher.admits = 2 * watcher.admits if watcher.queue else ADMITTED_FIRST
+        self._time.charge_step(watcher.account, started_at)
+        watcher.resume_scheduled = bool(watcher.queue)
+        watcher.resume_batch_size = 2 * watcher.resume_batch_size if watcher.queue else INITIAL_RESUME_BATCH
         if watcher.queue:
-            self._env.scheduler.call_soon(self._admit_more, watcher)
+            self._env.scheduler.call_soon(self._resume_next_batch, watcher)
 
     @in_order
-    def _admit_more(self, watcher: _Watcher) -> None:
-        watcher.waits_for_room = False
+    def _resume_next_batch(self, watcher: _Watcher) -> None:
+        watcher.resume_scheduled = False
         if watcher.queue:
-            self._admit_or_wait(watcher)
+            self._resume_or_wait(watcher)
 
     # --- catching up --------------------------------------------------------------------------------------------------
 
@@ -743,40 +754,40 @@ class WatchHub:
         self._catch_up_due = False
         time = self._time
         if time.waiting:
-            for watch in paced([one for one in self._behind if one.watcher.account in time.waiting], 2):
+            for watch in paced([other for other in self._behind if other.watcher.account in time.waiting], 2):
                 self._pause_watch(watch, watch.place)
         if not self._behind:
             return
-        machine, began = self._machine(), time.now()
+        machine, started_at = self._machine(), time.now()
         watch = next(iter(self._behind))
         first = watch.place
         if revision_of(first) <= machine.compacted_revision:
-            self._end_compacted()
+            self._close_compacted()
         elif revision_of(first) <= self._revision:
             try:
                 place = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
             except OSError as error:  # the disk failed
-                for other in self._all():
+                for other in self._all_watches():
                     if other.state is not _State.LIVE:
-                        self._end(other, unreadable(error))
+                        self._close(other, read_error(error))
                 return
             self._advance(first, place)
         else:
             self._advance(first, first)
-        time.charge_step(watch.watcher.account, began)
+        time.charge_step(watch.watcher.account, started_at)
         self._schedule()
 
     def _slice(self, watch: _Watch, changes: Iterator[Changed]) -> Iterator[Changed]:
         """Yield one slice of changes while the watch has room, never going past what live watches have received."""
         now = self._env.clock.monotonic
-        until = now() + SLICE_S
-        for changed in islice(changes, SLICE_CHANGES):
-            if changed.revision > self._revision:
+        deadline = now() + SLICE_S
+        for change in islice(changes, SLICE_CHANGES):
+            if change.revision > self._revision:
                 return
-            yield changed
-            if watch.state is not _State.BEHIND or now() >= until:
+            yield change
+            if watch.state is not _State.BEHIND or now() >= deadline:
                 return
-            if changed.revision <= self._machine().compacted_revision:  # compacted while we were suspended
+            if change.revision <= self._machine().compacted_revision:  # compacted while we were suspended
                 return
 
     def _advance(self, first: Place, place: Place) -> None:
@@ -789,7 +800,7 @@ class WatchHub:
                 continue
             if watch.place <= place:
                 watch.place = place
-                if watch.has_part:
+                if watch.mid_revision:
                     watch.flush(place)
                 del self._behind[watch]
                 self._behind[watch] = None
@@ -803,17 +814,17 @@ class WatchHub:
     def _sweep(self) -> None:
         if self._stopped:
             return
-        self._sweeping.start(PROGRESS_S, self._sweep)
-        self._look_for_leader()
-        self._end_compacted()
+        self._sweep_timer.start(PROGRESS_S, self._sweep)
+        self._check_leader()
+        self._close_compacted()
         for watcher in self._watchers.values():
             pace(5 + len(watcher.watches) // 8)
-            if watcher.told_revision < self._revision and not watcher.connection.congested:
+            if watcher.notified_revision < self._revision and not watcher.connection.congested:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
-                watcher.told_revision = -1 if behind else self._revision
+                watcher.notified_revision = -1 if behind else self._revision
                 watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine().fingerprint))
 
-    def _look_for_leader(self) -> None:
+    def _check_leader(self) -> None:
         if self._raft.leader:
             self._leaderless_since = None
             self._leaderless = False
@@ -823,21 +834,21 @@ class WatchHub:
             self._leaderless_since = now
         elif now - self._leaderless_since >= LEADERLESS_S and not self._leaderless:
             self._leaderless = True
-            self._end_all(_leaderless())
+            self._close_all(_no_leader_error())
 
-    def _end_compacted(self) -> None:
-        oldest = self._machine().compacted_revision
-        for watch in self._all():
+    def _close_compacted(self) -> None:
+        compacted = self._machine().compacted_revision
+        for watch in self._all_watches():
             next_revision = revision_of(watch.place)
-            if watch.state is not _State.LIVE and next_revision <= oldest:
-                self._end(watch, _compacted(next_revision, oldest))
+            if watch.state is not _State.LIVE and next_revision <= compacted:
+                self._close(watch, _compacted_error(next_revision, compacted))
 
 
-def _id_taken(watch_id: int) -> Refused:
+def _duplicate_id_error(watch_id: int) -> Refused:
     return Refused(f"another watch on this connection has the id {watch_id}", code="invalid_request")
 
 
-def _compacted(first: int, compacted: int) -> Refused:
+def _compacted_error(first: int, compacted: int) -> Refused:
     return Refused(
         f"revision {first} is compacted; the oldest available revision is {compacted + 1}: read the records again, "
         "and watch from there",
@@ -845,5 +856,5 @@ def _compacted(first: int, compacted: int) -> Refused:
     )
 
 
-def _leaderless() -> Unavailable:
+def _no_leader_error() -> Unavailable:
     return Unavailable(f"this node has had no leader for {LEADERLESS_S:g} s; use another node", code="no_leader")

@@ -17,15 +17,15 @@ Reply = Callable[[codec.ServerFrame], None]
 """Sends the single response to a frame. Must never raise, even after a disconnect, because `apply` may call it."""
 
 
-def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
+def reserve_until_reply(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
     """Reserve `amount` from a pool, and return a `Reply` that releases it."""
     usage.add(caller, amount)
 
-    def give_back(response: codec.ServerFrame) -> None:
+    def release_and_reply(response: codec.ServerFrame) -> None:
         usage.add(caller, -amount)
         reply(response)
 
-    return give_back
+    return release_and_reply
 
 
 class ClientConnection(Protocol):
@@ -49,7 +49,7 @@ class ClientConnection(Protocol):
         """Send an unsolicited frame, such as watch events. Never calls back synchronously."""
 
 
-def not_leading(raft: RaftNode) -> Unavailable:
+def not_leader_error(raft: RaftNode) -> Unavailable:
     """Return the error that explains why this node cannot accept writes."""
     failure = raft.failure
     if failure is not None:
@@ -61,24 +61,24 @@ def not_leading(raft: RaftNode) -> Unavailable:
     return Unavailable("no leader is known; an election may be in progress", code="no_leader")
 
 
-def starting() -> Unavailable:
+def starting_error() -> Unavailable:
     return Unavailable("this node is starting; try again")
 
 
-def unreadable(error: OSError) -> Unavailable:
+def read_error(error: OSError) -> Unavailable:
     return Unavailable(f"this node cannot read its data: {error}", code="storage_failed")
 
 
-def shutting_down() -> Unavailable:
+def shutdown_error() -> Unavailable:
     return Unavailable("this node is shutting down; use another node", code="shutting_down")
 
 
-def refusal(request_id: int, error: KvError) -> codec.Answer:
+def error_response(request_id: int, error: KvError) -> codec.Answer:
     """Build the response to an invalid request, which is an `ErrorResult` rather than a `Failure`."""
     result = model.ErrorResult(error.code, error.message, error.operation)
     return codec.Answer(request_id, Raw(codec.encode_result(result)))
 
 
-def share_used(pool: str) -> Unavailable:
+def fair_share_error(pool: str) -> Unavailable:
     """Return the error for a client that has exhausted its share of a pool (`kvstore/shares.py`)."""
     return Unavailable(f"this access key has used its fair share of {pool}; try again in a moment", code="overloaded")

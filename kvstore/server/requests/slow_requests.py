@@ -23,10 +23,10 @@ from kvstore.system.env import Clock
 SLOW_S = 0.01
 # Requests are bucketed by minute, so that one slow minute cannot crowd out the others.
 _MINUTES, _PER_MINUTE_MAX = 60, 16
-_SHOWN_MAX = 50
+_REPORTED_MAX = 50
 
 
-class _Kept(NamedTuple):
+class _Sample(NamedTuple):
     request: model.SlowRequest
     caller: int
 
@@ -35,56 +35,59 @@ class SlowRequests:
     def __init__(self, clock: Clock, access: Callable[[], Access]) -> None:
         self._clock = clock
         self._access = access
-        self._minutes: deque[tuple[int, list[_Kept]]] = deque(maxlen=_MINUTES)  # slowest first in each list
+        self._minutes: deque[tuple[int, list[_Sample]]] = deque(maxlen=_MINUTES)  # slowest first in each list
 
-    def wrote(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
+    def record_write(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
         """Record a log entry that took at least `SLOW_S`."""
-        if not self._has_place(seconds):
+        if not self._is_among_slowest(seconds):
             return
         by_size = sorted(items, key=lambda item: len(item.request))
         largest = {item.actor if isinstance(item, codec.RawActorItem) else NOBODY: item.request for item in by_size}
         for actor, request in largest.items():
-            if self._has_place(seconds):
-                self._keep(seconds, codec.decode_mutation(request), len(request), actor, len(items))
+            if self._is_among_slowest(seconds):
+                self._record(seconds, codec.decode_mutation(request), len(request), actor, len(items))
 
-    def read(self, seconds: float, request: model.Read, actor: int, together: int) -> None:
+    def read(self, seconds: float, request: model.Read, actor: int, batch_size: int) -> None:
         """Record a read that took at least `SLOW_S`."""
-        if self._has_place(seconds):
-            self._keep(seconds, request, len(codec.encode_request(request)), actor, together)
+        if self._is_among_slowest(seconds):
+            self._record(seconds, request, len(codec.encode_request(request)), actor, batch_size)
 
-    def seen_by(self, actor: int) -> tuple[model.SlowRequest, ...]:
+    def visible_to(self, actor: int) -> tuple[model.SlowRequest, ...]:
         """Return the slowest requests of the client's own access key, or of all keys for an admin."""
         access, oldest = self._access(), self._minute() - _MINUTES
-        rights, caller = access.rights(actor), access.caller(actor)
-        assert rights is not None, "the read should already have been rejected"
-        recent = (kept for minute, slowest in self._minutes if minute > oldest for kept in slowest)
-        seen = [kept.request for kept in recent if rights.is_admin or kept.caller == caller]
-        seen.sort(key=lambda request: -request.seconds)
+        permissions, caller = access.rights(actor), access.caller(actor)
+        assert permissions is not None, "the read should already have been rejected"
+        recent = (sample for minute, slowest in self._minutes if minute > oldest for sample in slowest)
+        visible = [sample.request for sample in recent if permissions.is_admin or sample.caller == caller]
+        visible.sort(key=lambda request: -request.seconds)
         # Programs that share a write-only access key must not see which keys the others write.
-        return tuple(one if rights.reads.hold(one.key, None) else replace(one, key=b"") for one in seen[:_SHOWN_MAX])
+        return tuple(
+            request if permissions.reads.hold(request.key, None) else replace(request, key=b"")
+            for request in visible[:_REPORTED_MAX]
+        )
 
     def _minute(self) -> int:
         return int(self._clock.monotonic() // 60)
 
-    def _has_place(self, seconds: float) -> bool:
+    def _is_among_slowest(self, seconds: float) -> bool:
         minute = self._minute()
         if not self._minutes or self._minutes[-1][0] != minute:
             self._minutes.append((minute, []))
         slowest = self._minutes[-1][1]
         return len(slowest) < _PER_MINUTE_MAX or seconds > slowest[-1].request.seconds
 
-    def _keep(self, seconds: float, request: object, size_bytes: int, actor: int, together: int) -> None:
+    def _record(self, seconds: float, request: object, size_bytes: int, actor: int, batch_size: int) -> None:
         access = self._access()
-        rights = access.rights(actor)
-        if rights is None:
+        permissions = access.rights(actor)
+        if permissions is None:
             return
-        names = (key.name for key in access.by_name.values() if key.number == rights.number and actor != NODE)
+        names = (key.name for key in access.by_name.values() if key.number == permissions.number and actor != NODE)
         key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # enough to check read permission
         kind, now_ms = type(request).__name__, self._clock.wall_ms()
-        slow = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), together)
+        slow = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), batch_size)
         slowest = self._minutes[-1][1]
-        slowest.append(_Kept(slow, access.caller(actor)))
-        slowest.sort(key=lambda kept: -kept.request.seconds)
+        slowest.append(_Sample(slow, access.caller(actor)))
+        slowest.sort(key=lambda sample: -sample.request.seconds)
         del slowest[_PER_MINUTE_MAX:]
 
 

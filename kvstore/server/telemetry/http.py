@@ -26,7 +26,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.alarms import DISK_STALLED
 from kvstore.protocol.errors import KvError
-from kvstore.server.telemetry.metrics import Observed, registry_of
+from kvstore.server.telemetry.metrics import MetricsSource, create_registry
 from kvstore.server.writes.quota import QUOTA
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
 from kvstore.system.pauses import LoopPauses
@@ -42,19 +42,19 @@ HEADERS_S = 10.0
 # that send many requests without reading.
 STUCK_S = 30.0
 _CLOSE_S = 1.0
-_NEEDS_TLS = (
+_TLS_REQUIRED_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
     b"this port speaks https\n"
 )
 
 
 class HttpListener:
-    def __init__(self, env: Environment, node: Observed, log: Log) -> None:
+    def __init__(self, env: Environment, node: MetricsSource, log: Log) -> None:
         self._env = env
         self._log = RateLimitedLog(log, env.clock)
         self._node = node
         self._pauses = LoopPauses(env.clock, env.scheduler)
-        self._registry = registry_of(node, self._pauses)
+        self._registry = create_registry(node, self._pauses)
         self._socket: Listener | None = None
         self._server: web.Server | None = None
         self._connections: dict[_Connection, None] = {}  # least recently used first
@@ -66,9 +66,9 @@ class HttpListener:
             self._env,
             address,
             lambda: _Connection(self, server),
-            self._refused,
-            None if is_loopback_address(address) else _NEEDS_TLS,
-            lambda: self._most,
+            self._log_handshake_failure,
+            None if is_loopback_address(address) else _TLS_REQUIRED_RESPONSE,
+            lambda: self._connection_limit,
         )
         self._pauses.start()
 
@@ -89,32 +89,32 @@ class HttpListener:
 
     # --- called by connections ----------------------------------------------------------------------------------------
 
-    def opened(self, connection: _Connection) -> None:
-        if len(self._connections) >= self._most:
+    def register(self, connection: _Connection) -> None:
+        if len(self._connections) >= self._connection_limit:
             next(iter(self._connections)).abort()
         self._connections[connection] = None
 
-    def closed(self, connection: _Connection) -> None:
+    def unregister(self, connection: _Connection) -> None:
         self._connections.pop(connection, None)
 
-    def later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
+    def call_later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
         return self._env.scheduler.call_later(delay_s, callback)
 
     @property
-    def _most(self) -> int:
+    def _connection_limit(self) -> int:
         return min(CONNECTIONS_MAX, self._env.shares.scrapers)
 
-    def _refused(self, peer: str, error: KvError) -> None:
+    def _log_handshake_failure(self, peer: str, error: KvError) -> None:
         self._log.warning("connection_refused", error.code, peer=peer, message=error.message)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def why_not_ready(self) -> str:
+    def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve requests, or "" if it is."""
-        if why := self._node.why_not_serving():
-            return why
-        left_s = self._node.certificate_left_s()
-        if left_s is not None and left_s <= 0:
+        if reason := self._node.unavailable_reason():
+            return reason
+        expires_in_s = self._node.certificate_expires_in_s()
+        if expires_in_s is not None and expires_in_s <= 0:
             return "the certificate or one of its CAs has expired; run `kvstore certs show` for details"
         status = self._node.status()
         if status.storage_error:
@@ -127,29 +127,33 @@ class HttpListener:
 
     def alarm(self) -> str:
         """Return the alarm that makes this node unhealthy, or "". Alarms about peers are ignored."""
-        own = (one for one in self._node.status().alarms if one.partition(":")[0] in (QUOTA, DISK_STALLED))
-        return next((f"alarm: {alarm}" for alarm in own), "")
+        local_alarms = (
+            alarm for alarm in self._node.status().alarms if alarm.partition(":")[0] in (QUOTA, DISK_STALLED)
+        )
+        return next((f"alarm: {alarm}" for alarm in local_alarms), "")
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = cast(_Connection, request.protocol)
         if connection in self._connections:
             del self._connections[connection]
             self._connections[connection] = None
-            connection.asked()
+            connection.headers_received()
         if request.method not in ("GET", "HEAD"):
-            return _text(405, "use GET or HEAD\n")
+            return _text_response(405, "use GET or HEAD\n")
         if request.path == "/livez":
-            return _text(200, "ok\n")
+            return _text_response(200, "ok\n")
         if request.path == "/readyz":
-            why = self.why_not_ready()
-            return _text(503 if why else 200, f"not ready: {why}\n" if why else "ok\n")
+            reason = self.not_ready_reason()
+            return _text_response(503 if reason else 200, f"not ready: {reason}\n" if reason else "ok\n")
         if request.path == "/health":
-            why = self.why_not_ready() or self.alarm()
-            return web.json_response({"health": "false" if why else "true", "reason": why}, status=503 if why else 200)
+            reason = self.not_ready_reason() or self.alarm()
+            return web.json_response(
+                {"health": "false" if reason else "true", "reason": reason}, status=503 if reason else 200
+            )
         if request.path == "/metrics":
             body = generate_latest(self._registry)
             return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
-        return _text(404, "this address serves /livez, /readyz, /health and /metrics\n")
+        return _text_response(404, "this address serves /livez, /readyz, /health and /metrics\n")
 
 
 class _Connection(web.RequestHandler):
@@ -166,39 +170,39 @@ class _Connection(web.RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._stream = cast(asyncio.Transport, transport)
-        self._listener.opened(self)
-        self._within(HEADERS_S)
+        self._listener.register(self)
+        self._set_timeout(HEADERS_S)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._stream = None
-        self._within(None)
-        self._listener.closed(self)
+        self._set_timeout(None)
+        self._listener.unregister(self)
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._within(STUCK_S)
+        self._set_timeout(STUCK_S)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._within(None)
+        self._set_timeout(None)
 
-    def asked(self) -> None:
+    def headers_received(self) -> None:
         """Cancel the header timeout."""
         if not self.writing_paused:
-            self._within(None)
+            self._set_timeout(None)
 
     def abort(self) -> None:
         """Close the connection immediately, discarding any unsent response."""
-        self._listener.closed(self)
+        self._listener.unregister(self)
         if self._stream is not None:
             self._stream.abort()
 
-    def _within(self, seconds: float | None) -> None:
+    def _set_timeout(self, seconds: float | None) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
-        self._deadline = None if seconds is None else self._listener.later(seconds, self.abort)
+        self._deadline = None if seconds is None else self._listener.call_later(seconds, self.abort)
 
 
-def _text(status: int, text: str) -> web.Response:
+def _text_response(status: int, text: str) -> web.Response:
     return web.Response(status=status, text=text)

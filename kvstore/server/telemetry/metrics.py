@@ -17,7 +17,7 @@ from kvstore.system.pauses import LoopPauses
 from kvstore.system.timing.meters import BOUNDS_S, Meter
 
 
-class Observed(Protocol):
+class MetricsSource(Protocol):
     """The part of the node that metrics and health checks use."""
 
     def status(self) -> model.NodeStatus: ...
@@ -26,7 +26,7 @@ class Observed(Protocol):
 
     def has_started(self) -> bool: ...
 
-    def why_not_serving(self) -> str: ...
+    def unavailable_reason(self) -> str: ...
 
     @property
     def leader_changes(self) -> int: ...
@@ -45,7 +45,7 @@ class Observed(Protocol):
 
     def statistics(self) -> dict[str, float]: ...
 
-    def certificate_left_s(self) -> float | None: ...
+    def certificate_expires_in_s(self) -> float | None: ...
 
     def listener_stats(self) -> NativeStats | None: ...
 
@@ -73,7 +73,7 @@ STATISTICS = {
     "backup_follower_age_seconds": "Age of the data saved by `kvstore backup --follow`. Absent if it never ran.",
     "backup_revision": "Revision of the newest backup.",
 }
-_TIMES = {
+_HISTOGRAM_HELP = {
     "commit": "Time from proposing a log entry on this leader to responding.",
     "fsync": "Time to sync the log.",
     "apply": "Time spent applying committed entries per loop iteration.",
@@ -83,7 +83,7 @@ _TIMES = {
 class NodeCollector:
     """Collects the metrics of one node."""
 
-    def __init__(self, node: Observed, pauses: LoopPauses) -> None:
+    def __init__(self, node: MetricsSource, pauses: LoopPauses) -> None:
         self._node = node
         self._pauses = pauses
 
@@ -124,7 +124,7 @@ class NodeCollector:
         yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", entries)
         yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
         for name, meter in node.times().items():
-            yield _histogram(f"kvstore_{name}_seconds", _TIMES[name], meter)
+            yield _histogram(f"kvstore_{name}_seconds", _HISTOGRAM_HELP[name], meter)
         yield _histogram("kvstore_loop_pause_seconds", "Event loop pauses of 10 ms or more.", self._pauses.lengths)
         paused = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
         yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), paused,
@@ -140,25 +140,25 @@ class NodeCollector:
         yield _gauge("kvstore_watches", "Watches on this node.", watches)
         yield _gauge("kvstore_watches_lagging", "Watches that are behind or paused.", lagging)
         state = node.state()
-        sizes = [((what,), int(state[f"{what}_bytes"])) for what in ("records", "history")]
+        sizes = [((kind,), int(state[f"{kind}_bytes"])) for kind in ("records", "history")]
         yield _labelled("kvstore_size_bytes", "Size of the records and of the retained history.", ("of",), sizes)
         for name in ("sessions", "leases", "compacted_revision"):
             yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
         for name, number in node.statistics().items():
             yield (_counter if name.endswith("_total") else _gauge)(f"kvstore_{name}", STATISTICS[name], number)
-        left_s = node.certificate_left_s()
-        if left_s is not None:
+        expires_in_s = node.certificate_expires_in_s()
+        if expires_in_s is not None:
             yield _gauge(
                 "kvstore_certificate_expiry_seconds",
                 "Time until this node's certificate or one of its CAs expires.",
-                left_s,
+                expires_in_s,
             )
         stats = node.listener_stats()
         if stats is not None:
-            yield from _listener(stats)
+            yield from _listener_metrics(stats)
 
 
-def _listener(stats: NativeStats) -> Iterator[Any]:
+def _listener_metrics(stats: NativeStats) -> Iterator[Any]:
     yield _gauge("kvstore_connections", "Open client connections.", stats.connections)
     yield _gauge("kvstore_connections_plain", "Open client connections without TLS.", stats.plain)
     yield _counter("kvstore_connections_accepted", "Accepted connections.", stats.accepted)
@@ -175,37 +175,37 @@ def _listener(stats: NativeStats) -> Iterator[Any]:
                     [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip
 
 
-def registry_of(node: Observed, pauses: LoopPauses) -> CollectorRegistry:
+def create_registry(node: MetricsSource, pauses: LoopPauses) -> CollectorRegistry:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(NodeCollector(node, pauses))
     return registry
 
 
-def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, value=float(value))
+def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, help_text, value=float(value))
 
 
-def _counter(name: str, text: str, value: float) -> CounterMetricFamily:
-    return CounterMetricFamily(name, text, value=float(value))
+def _counter(name: str, help_text: str, value: float) -> CounterMetricFamily:
+    return CounterMetricFamily(name, help_text, value=float(value))
 
 
 def _labelled(
     name: str,
-    text: str,
+    help_text: str,
     labels: tuple[str, ...],
     values: Iterable[tuple[tuple[str, ...], float]],
     kind: type[GaugeMetricFamily | CounterMetricFamily] = GaugeMetricFamily,
 ) -> GaugeMetricFamily | CounterMetricFamily:
-    family = kind(name, text, labels=labels)
+    family = kind(name, help_text, labels=labels)
     for label_values, value in values:
         family.add_metric(label_values, float(value))
     return family
 
 
-def _histogram(name: str, text: str, meter: Meter) -> HistogramMetricFamily:
+def _histogram(name: str, help_text: str, meter: Meter) -> HistogramMetricFamily:
     buckets: list[tuple[str, float]] = []
-    cumulated = 0
+    cumulative = 0
     for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), meter.counts, strict=True):
-        cumulated += count
-        buckets.append((bound, cumulated))
-    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=meter.total_s)
+        cumulative += count
+        buckets.append((bound, cumulative))
+    return HistogramMetricFamily(name, help_text, buckets=buckets, sum_value=meter.total_s)

@@ -11,7 +11,7 @@ from kvstore.system.env import Clock, Log
 # At most 100 KB in total, which fits in one response.
 EVENTS_MAX, _DETAIL_LENGTH_MAX = 200, 500
 # Any client can trigger these at will, which would crowd out important events such as elections.
-_LEFT_OUT = frozenset({"connection_refused", "slow_connection_closed"})
+_IGNORED_EVENTS = frozenset({"connection_refused", "slow_connection_closed"})
 
 
 class RecentEvents:
@@ -23,19 +23,19 @@ class RecentEvents:
         self.events: deque[NodeEvent] = deque(maxlen=EVENTS_MAX)
 
     def info(self, event: str, /, **fields: Any) -> None:
-        self._keep("info", event, fields)
+        self._record("info", event, fields)
         self._log.info(event, **fields)
 
     def warning(self, event: str, /, **fields: Any) -> None:
-        self._keep("warning", event, fields)
+        self._record("warning", event, fields)
         self._log.warning(event, **fields)
 
     def error(self, event: str, /, **fields: Any) -> None:
-        self._keep("error", event, fields)
+        self._record("error", event, fields)
         self._log.error(event, **fields)
 
-    def _keep(self, level: str, event: str, fields: dict[str, Any]) -> None:
-        if event not in _LEFT_OUT:
+    def _record(self, level: str, event: str, fields: dict[str, Any]) -> None:
+        if event not in _IGNORED_EVENTS:
             detail = ", ".join(f"{name}: {value}" for name, value in fields.items())[:_DETAIL_LENGTH_MAX]
             detail = detail.encode(errors="replace").decode()  # file names may not be valid Unicode
             self.events.append(NodeEvent(self._clock.wall_ms(), level, event, detail))

@@ -24,7 +24,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
-from kvstore.server.requests.replies import Reply, holding, share_used
+from kvstore.server.requests.replies import Reply, fair_share_error, reserve_until_reply
 from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
@@ -63,7 +63,7 @@ class AdmissionControl:
         self._failure = failure
         self._usage = Usage()
         self._suspected: deque[_Suspected] = deque()  # these wait for the next barrier
-        self._barrier_under_way = False
+        self._barrier_in_flight = False
         self._paid_until: dict[int, float] = {}  # by key that may write nothing: when its rate has covered its requests
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
@@ -71,14 +71,14 @@ class AdmissionControl:
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
-            reply(self._failure(write.id, share_used("pending writes")))
+            reply(self._failure(write.id, fair_share_error("pending writes")))
             return
-        reply = holding(self._usage, caller, size_bytes, reply)
+        reply = reserve_until_reply(self._usage, caller, size_bytes, reply)
         if machine.refusal_of_write(mutation, actor) is None:
             self._pass_on(write, mutation, reply, actor)
         else:
             self._suspected.append((write, reply, actor))
-            self._barrier()
+            self._start_barrier()
 
     def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         """Give the batcher a write that the present rights of its client have just allowed."""
@@ -89,15 +89,15 @@ class AdmissionControl:
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
             until = max(now, self._paid_until.get(rights.number, now)) + cost_s
             if until > now + _READER_BURST_S:
-                reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
+                reply(self._failure(write.id, fair_share_error("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
         self._batcher.submit(write, mutation, reply, actor, access.account(actor), rights)
 
-    def _barrier(self) -> None:
-        if self._barrier_under_way or not self._suspected:
+    def _start_barrier(self) -> None:
+        if self._barrier_in_flight or not self._suspected:
             return
-        self._barrier_under_way = True
+        self._barrier_in_flight = True
         suspected, self._suspected = self._suspected, deque()
         self._raft.read_index(partial(self._passed, suspected))
 
@@ -114,8 +114,8 @@ class AdmissionControl:
         if suspected:  # they get a barrier of their own, which also notices if the node has stopped by then
             self._call_soon(lambda: self._raft.read_index(partial(self._passed, suspected)))
         else:
-            self._barrier_under_way = False
-            self._barrier()
+            self._barrier_in_flight = False
+            self._start_barrier()
 
     def _decide(self, write: codec.Write, reply: Reply, actor: int) -> None:
         machine, mutation = self._machine(), codec.decode_mutation(write.request)

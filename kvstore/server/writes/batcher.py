@@ -34,7 +34,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.server.requests.replies import Reply, not_leading, share_used, shutting_down
+from kvstore.server.requests.replies import Reply, fair_share_error, not_leader_error, shutdown_error
 from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.shares import ADMINS, TimeShares, keep_alive_account
@@ -195,7 +195,7 @@ class Batcher:
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
             if caller != ADMINS and self._is_crowding(queue):
-                reply(self._failure(write.id, share_used("pending writes")))
+                reply(self._failure(write.id, fair_share_error("pending writes")))
                 return
             queue.append(entry := _Entry(self._env.clock.monotonic()))
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
@@ -239,11 +239,11 @@ class Batcher:
         if leading:
             self._schedule()
         else:
-            self._refuse_waiting(not_leading(self._raft))
+            self._refuse_waiting(not_leader_error(self._raft))
 
     def stop(self, on_idle: Callable[[], None]) -> None:
         """Refuse waiting and later requests. Calls `on_idle()` when no entry is in flight."""
-        self._stopping = shutting_down()
+        self._stopping = shutdown_error()
         self._refuse_waiting(self._stopping)
         if self._in_flight:
             self._on_idle = on_idle
@@ -339,7 +339,7 @@ class Batcher:
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
             if now - entry.began >= SLOW_S:
-                self._slow.wrote(now - entry.began, entry.items)
+                self._slow.record_write(now - entry.began, entry.items)
             self._schedule()
             if error is not None:
                 for request_id, reply in waiters:
@@ -361,7 +361,7 @@ class Batcher:
         if self._held_since is None:
             self._held_since = now
         if not self._raft.is_leader:
-            self._refuse_waiting(not_leading(self._raft))
+            self._refuse_waiting(not_leader_error(self._raft))
         elif now - self._held_since >= _HOLD_S:
             self._refuse_waiting(Unavailable(f"the leader took no write for {_HOLD_S:g} s; try again"))
         elif not self._holding.runs:

@@ -47,7 +47,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
 from kvstore.server.access.authentication import key_revoked
-from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used
+from kvstore.server.requests.replies import ClientConnection, Reply, error_response, fair_share_error
 from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
 from kvstore.state.access.keys import NOBODY
@@ -171,7 +171,7 @@ class WriteIntents:
             if rights is None:
                 raise key_revoked()
         except Refused as error:
-            reply(refusal(frame.id, error))
+            reply(error_response(frame.id, error))
             return
 
         def respond(outcome: KvError | bool) -> None:
@@ -196,7 +196,7 @@ class WriteIntents:
             self._release([known])
         caller, size_bytes = access.caller(actor), max(len(frame.request), _INTENT_BYTES_MIN)
         if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, caller, size_bytes):
-            respond(share_used("write intents"))
+            respond(fair_share_error("write intents"))
             return
         self._intents_usage.add(caller, size_bytes)
         intent = _Intent(request, rights, actor, self._grant, Countdown(self._call_later))

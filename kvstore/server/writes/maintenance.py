@@ -55,7 +55,7 @@ class Maintenance:
     def start(self) -> None:
         self._countdown.start(_FIRST_LOOK_S, self._look)
 
-    def began_to_lead(self) -> None:
+    def on_elected(self) -> None:
         if self._countdown.runs:
             self.start()
 
@@ -78,7 +78,7 @@ class Maintenance:
                 self._begin("writing down log time", model.ExpireLeases())  # it ends only leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
-            if revision is not None and not self._followers.hold_back(revision):
+            if revision is not None and not self._followers.should_delay_compaction(revision):
                 self._begin("compacting history", model.Compact(revision))
             self._care_for_access()
 
@@ -90,7 +90,7 @@ class Maintenance:
     def _care_for_access(self) -> None:
         """Create an admin key that is wanted, and expire old secrets."""
         access = self._machine().access
-        wanted = self._admin_keys.wanted(access)
+        wanted = self._admin_keys.pending_request(access)
         if wanted is not None:
             self._begin("creating an admin key", wanted)
         due = access.due_secret(self._log_clock.now_ms())

@@ -18,7 +18,7 @@ from functools import partial
 from msgspec import Raw
 
 from kvstore.protocol import codec, limits, model
-from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.reads.reads import PendingRead, Reads
 from kvstore.server.writes.batcher import Batcher
 from kvstore.state.machine import Machine
 
@@ -30,7 +30,7 @@ class ReadOnlyWrites:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
-        self._need_time: list[Waiting] = []  # these wait for the next empty request
+        self._need_time: list[PendingRead] = []  # these wait for the next empty request
         self._is_writing_time = False
 
     def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
@@ -42,7 +42,7 @@ class ReadOnlyWrites:
         machine = self._machine()
         return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
 
-    def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
+    def serve(self, write: codec.Write, actor: int, read: PendingRead) -> None:
         """Serve a write for which `only_reads` is true. `read` is the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
@@ -64,7 +64,7 @@ class ReadOnlyWrites:
             nothing = model.RunCommands(self._machine().extension.prefix, ())
             self._batcher.submit_own(nothing, partial(self._time_written, reads))
 
-    def _time_written(self, reads: list[Waiting], response: codec.ServerFrame) -> None:
+    def _time_written(self, reads: list[PendingRead], response: codec.ServerFrame) -> None:
         for read in reads:
             if type(response) is codec.Answer and not codec.is_refusal(response.result):
                 self._reads.local(read._replace(at_state_time=True), 0)
@@ -74,7 +74,7 @@ class ReadOnlyWrites:
         self._write_time()
 
 
-def _again(read: Waiting) -> codec.Failure:
+def _again(read: PendingRead) -> codec.Failure:
     return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; retry")
 
 

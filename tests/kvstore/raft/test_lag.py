@@ -45,10 +45,10 @@ def test_a_node_is_behind_by_many_entries_or_for_a_long_time() -> None:
 
 def test_a_node_that_is_behind_is_not_ready() -> None:
     class Node:
-        def why_not_serving(self) -> str:
+        def unavailable_reason(self) -> str:
             return ""
 
-        def certificate_left_s(self) -> None:
+        def certificate_expires_in_s(self) -> None:
             return None
 
         def status(self) -> NodeStatus:

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from kvstore.server.telemetry import http as http_module
 from kvstore.server.telemetry.http import HttpListener
-from kvstore.server.telemetry.metrics import Observed
+from kvstore.server.telemetry.metrics import MetricsSource
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
 from tests.support.patience import PATIENCE_S
@@ -27,7 +27,7 @@ class Listener(HttpListener):
     """A listener with clients, whose connections are closed after the test."""
 
     def __init__(self) -> None:
-        super().__init__(system_environment(asyncio.get_running_loop()), cast(Observed, None), RecordingLog())
+        super().__init__(system_environment(asyncio.get_running_loop()), cast(MetricsSource, None), RecordingLog())
         self.callers: list[asyncio.StreamWriter] = []
 
     async def call(self) -> Stream:
@@ -51,7 +51,7 @@ async def listener() -> AsyncIterator[Listener]:
 
 @pytest.fixture(autouse=True)
 def no_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "registry_of", lambda _node, _pauses: None)
+    monkeypatch.setattr(http_module, "create_registry", lambda _node, _pauses: None)
     monkeypatch.setattr(http_module, "generate_latest", lambda _registry: bytes(1024 * 1024))
 
 

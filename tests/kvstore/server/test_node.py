@@ -25,7 +25,7 @@ from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.native import NativeListener
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import reads as reads_module
-from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.reads.reads import PendingRead, Reads
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
 from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
@@ -518,8 +518,8 @@ class ReadSetup:
     def _failure(request_id: int, error: KvError) -> codec.Failure:
         return codec.Failure(request_id, error.code, error.message)
 
-    def waiting(self, request_id: int, connection: object = None) -> Waiting:
-        return Waiting(request_id, model.Range(b"k"), self.answers, connection)  # type: ignore[arg-type]
+    def waiting(self, request_id: int, connection: object = None) -> PendingRead:
+        return PendingRead(request_id, model.Range(b"k"), self.answers, connection)  # type: ignore[arg-type]
 
 
 def test_reads_of_a_turn_share_a_barrier_and_later_ones_wait_for_the_next() -> None:

@@ -15,7 +15,7 @@ from kvstore.raft.log import wal
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_headroom
 from kvstore.raft.log.wal import Wal
 from kvstore.server.identity import read_meta
-from kvstore.server.recovery import LOOK_MAX_S, LOOK_S, SOON_S, Recovery
+from kvstore.server.recovery import PROBE_MAX_S, PROBE_S, RECENT_S, Recovery
 from kvstore.system.env import LoopScheduler
 from kvstore.system.shortage import errno_in, lacked_by
 from tests.kvstore.raft.cluster import Cluster
@@ -222,11 +222,11 @@ async def test_a_recovery_waits_for_resources_and_then_opens_the_data_once() -> 
     setup.lacks = FULL
     setup.recovery.begin()
     for _ in range(10):
-        await setup.advance(LOOK_S)
+        await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened) == (10, 0)
     setup.lacks = None
-    await setup.advance(LOOK_S)
-    await setup.advance(100 * LOOK_S)
+    await setup.advance(PROBE_S)
+    await setup.advance(100 * PROBE_S)
     assert (setup.looks, setup.reopened) == (11, 1)
 
 
@@ -239,10 +239,10 @@ async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
         while setup.reopened == before:
             await setup.advance(0.5)
         waits.append(setup.world.now_s - began_s)
-    assert waits == [LOOK_S, 2 * LOOK_S, LOOK_MAX_S, LOOK_MAX_S, LOOK_MAX_S]
-    await setup.advance(SOON_S)
+    assert waits == [PROBE_S, 2 * PROBE_S, PROBE_MAX_S, PROBE_MAX_S, PROBE_MAX_S]
+    await setup.advance(RECENT_S)
     setup.recovery.begin()
-    await setup.advance(LOOK_S)
+    await setup.advance(PROBE_S)
     assert setup.reopened == 6
 
 
@@ -259,10 +259,10 @@ async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error:
     setup = Setup()
     setup.refuses = error
     setup.recovery.begin()
-    await setup.advance(LOOK_S)
+    await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened, setup.given_up) == (1, 0, [])
     setup.refuses = None
-    await setup.advance(LOOK_S)
+    await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened, setup.given_up) == (2, 1, [])
 
 
@@ -278,13 +278,13 @@ async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, t
     setup = Setup()
     setup.refuses = error
     setup.recovery.begin()
-    await setup.advance(LOOK_S)
-    await setup.advance(100 * LOOK_S)
+    await setup.advance(PROBE_S)
+    await setup.advance(100 * PROBE_S)
     assert setup.looks == 1
     assert [type(one) for one in setup.given_up] == [told]
 
 
-@pytest.mark.parametrize("steps", [[], [LOOK_S]])
+@pytest.mark.parametrize("steps", [[], [PROBE_S]])
 async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> None:
     setup = Setup()
     setup.lacks = FULL
@@ -293,7 +293,7 @@ async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> 
         await setup.advance(step)
     await setup.recovery.stop()
     setup.lacks = None
-    await setup.advance(100 * LOOK_S)
+    await setup.advance(100 * PROBE_S)
     assert setup.reopened == 0
 
 
@@ -309,7 +309,7 @@ async def test_a_stop_waits_for_the_data_that_is_being_opened() -> None:
 
     setup.recovery._reopen = slowly
     setup.recovery.begin()
-    await setup.advance(LOOK_S)
+    await setup.advance(PROBE_S)
     stopping = asyncio.ensure_future(setup.recovery.stop())
     await asyncio.sleep(0)
     assert not stopping.done()

@@ -20,7 +20,7 @@ from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import reads
 from kvstore.server.requests.slow_requests import SlowRequests
-from kvstore.server.telemetry.metrics import STATISTICS, registry_of
+from kvstore.server.telemetry.metrics import STATISTICS, create_registry
 from kvstore.server.writes import batcher
 from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BackupNotes
@@ -69,7 +69,7 @@ async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_
         assert 0 < report.statistics["disk_free_bytes"] <= report.statistics["disk_total_bytes"]
         assert report.statistics["rocksdb_files_bytes"] > 0
         assert set(STATISTICS) - set(report.statistics) <= {"memory_bytes"}  # only Linux tells it
-        text = generate_latest(registry_of(node, LoopPauses(VirtualTime(), VirtualTime()))).decode()
+        text = generate_latest(create_registry(node, LoopPauses(VirtualTime(), VirtualTime()))).decode()
         assert 'kvstore_alarm{alarm="backup_late"} 1.0' in text
         assert "\nkvstore_snapshots_sent_total 0.0" in text
 

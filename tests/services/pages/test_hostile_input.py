@@ -212,7 +212,7 @@ def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def node_port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """The HTTP port of a node, without the node."""
-    monkeypatch.setattr(node_http, "registry_of", lambda _node, _pauses: None)
+    monkeypatch.setattr(node_http, "create_registry", lambda _node, _pauses: None)
     listener = node_http.HttpListener(system_environment(asyncio.get_running_loop()), cast(Any, None), RecordingLog())
     await listener.start("127.0.0.1:0")
     yield int(listener.address.rpartition(":")[2])

@@ -30,7 +30,7 @@ from types import TracebackType
 import kvstore
 from kvstore import Client
 from kvstore.protocol import codec
-from kvstore.server.identity import meta_of
+from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
 from kvstore.unstable import NodeStatus
@@ -194,7 +194,7 @@ class Cluster:
     @property
     def cluster_id(self) -> str:
         """The id in the first directory that has one."""
-        metas = (meta_of(SystemFiles(), str(node.data_dir)) for node in self.nodes.values())
+        metas = (read_meta_if_exists(SystemFiles(), str(node.data_dir)) for node in self.nodes.values())
         return next(meta.cluster_id for meta in metas if meta is not None)
 
     @property

@@ -175,9 +175,11 @@ async def test_a_file_in_the_data_directory_brings_a_new_admin_key(tmp_path: Pat
     async with served(tmp_path, admin_key=ALL) as cluster:
         await until(lambda: cluster.node.machine.access.by_name)
         now_ms = SystemClock.wall_ms()
-        admin_keys.order(SystemFiles(), path, "late", hash_of(SECRET), now_ms - admin_keys.ORDER_VALID_MS - 1)
+        admin_keys.write_rescue_file(
+            SystemFiles(), path, "late", hash_of(SECRET), now_ms - admin_keys.RESCUE_VALID_MS - 1
+        )
         await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
-        admin_keys.order(SystemFiles(), path, "rescue", hash_of(SECRET), now_ms)
+        admin_keys.write_rescue_file(SystemFiles(), path, "rescue", hash_of(SECRET), now_ms)
         await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
         async with cluster.client("rescue") as client:
             assert [key.name for key in await client.access_list()] == ["ops", "rescue"]

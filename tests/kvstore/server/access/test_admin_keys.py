@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.protocol.model import ANYBODY, SetAccess
 from kvstore.protocol.secret import hash_of
-from kvstore.server.access.admin_keys import ORDER_VALID_MS, AdminKeys, order
+from kvstore.server.access.admin_keys import RESCUE_VALID_MS, AdminKeys, write_rescue_file
 from kvstore.state.access.keys import NODE, Access
 from tests.kvstore.server.fakes import RecordingLog, World
 from tests.support.fakes.files import FaultyFiles
@@ -35,18 +35,18 @@ def test_the_first_key_is_wanted_until_there_is_one() -> None:
     assert Setup().keys.wanted(OPEN) is None
 
 
-@pytest.mark.parametrize("age_ms", [0, ORDER_VALID_MS, ORDER_VALID_MS + 1, -ORDER_VALID_MS, -ORDER_VALID_MS - 1])
+@pytest.mark.parametrize("age_ms", [0, RESCUE_VALID_MS, RESCUE_VALID_MS + 1, -RESCUE_VALID_MS, -RESCUE_VALID_MS - 1])
 def test_a_file_counts_for_ten_minutes(age_ms: int) -> None:
     setup = Setup()
-    order(setup.files, "data", "rescue", HASH, setup.world.wall_ms() - age_ms)
-    is_valid = abs(age_ms) <= ORDER_VALID_MS
+    write_rescue_file(setup.files, "data", "rescue", HASH, setup.world.wall_ms() - age_ms)
+    is_valid = abs(age_ms) <= RESCUE_VALID_MS
     assert setup.keys.wanted(CLOSED) == (SetAccess("rescue", True, admin=True, secret=HASH) if is_valid else None)
     assert setup.files.exists(FILE) is is_valid
 
 
 def test_the_file_is_removed_when_its_key_exists() -> None:
     setup = Setup()
-    order(setup.files, "data", "ops", HASH, setup.world.wall_ms())
+    write_rescue_file(setup.files, "data", "ops", HASH, setup.world.wall_ms())
     assert setup.keys.wanted(CLOSED) is None
     assert not setup.files.exists(FILE)
 
@@ -68,7 +68,7 @@ def test_a_shortage_does_not_cost_the_file(monkeypatch: pytest.MonkeyPatch) -> N
         raise OSError(errno.EMFILE, "Too many open files")
 
     setup = Setup()
-    order(setup.files, "data", "rescue", HASH, setup.world.wall_ms())
+    write_rescue_file(setup.files, "data", "rescue", HASH, setup.world.wall_ms())
     with monkeypatch.context() as shortage:
         shortage.setattr(setup.files, "read", fail)
         assert setup.keys.wanted(CLOSED) is None

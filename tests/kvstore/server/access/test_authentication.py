@@ -11,7 +11,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.protocol.secret import hash_of
 from kvstore.raft.node import RaftNode
-from kvstore.server.access.authentication import REFUSED_AFTER_S, Authenticator
+from kvstore.server.access.authentication import REJECTION_DELAY_S, Authenticator
 from kvstore.server.requests.replies import ClientConnection
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.state.machine import Machine
@@ -83,9 +83,9 @@ def test_a_refusal_comes_late_and_says_why(access: Access, name: str, secret: st
     setup = Setup(access)
     setup.admit(name, secret)
     setup.raft.confirm()
-    setup.world.advance(REFUSED_AFTER_S / 2)
+    setup.world.advance(REJECTION_DELAY_S / 2)
     assert setup.answers == []
-    setup.world.advance(REFUSED_AFTER_S)
+    setup.world.advance(REJECTION_DELAY_S)
     [refused] = setup.answers
     assert refused is not None
     assert refused.code == "unauthenticated"
@@ -98,7 +98,7 @@ def test_a_refusal_names_the_certificate_that_has_no_access_key() -> None:
     setup.connection.certificate = SimpleNamespace(name="shop")
     setup.admit()
     setup.raft.confirm()
-    setup.world.advance(REFUSED_AFTER_S)
+    setup.world.advance(REJECTION_DELAY_S)
     [refused] = setup.answers
     assert refused is not None
     assert "`kvstore access add shop --certificate`" in refused.message

@@ -16,7 +16,7 @@ from kvstore.server.listeners.throttle import (
     POLL_MAX_S,
     POLL_MIN_S,
     Throttle,
-    keeps_alive,
+    is_keep_alive_frame,
 )
 
 
@@ -84,9 +84,9 @@ def test_a_request_that_waited_too_long_uses_no_token() -> None:
     for body, is_sign, at in ((b"a", False, 0.0), (b"b", False, 0.0), (b"c", False, 1.5), (b"d", True, 0.0)):
         throttle.add(body, is_sign, at)
     assert all_now(throttle, 0.0) == [b"d", b"a"]
-    assert throttle.late(HOLD_S - 0.01) is None
-    assert throttle.late(HOLD_S) == b"b"
-    assert throttle.late(HOLD_S) is None
+    assert throttle.pop_expired(HOLD_S - 0.01) is None
+    assert throttle.pop_expired(HOLD_S) == b"b"
+    assert throttle.pop_expired(HOLD_S) is None
     assert throttle.next(HOLD_S) == b"c"
     assert not throttle.waiting
 
@@ -99,7 +99,7 @@ def test_waiting_requests_are_counted_in_bytes() -> None:
     assert throttle.full
     throttle.next(0.0)
     assert not throttle.full
-    assert len(throttle.leave()) == 7
+    assert len(throttle.drain()) == 7
     assert not throttle.waiting
     count = 0
     while not throttle.full:
@@ -107,7 +107,7 @@ def test_waiting_requests_are_counted_in_bytes() -> None:
         count += 1
     # The limit allows everything that our client may have under way (reads and writes).
     assert 17_500 < count <= HELD_BYTES_MAX // 200
-    while throttle.late(HOLD_S) is not None:
+    while throttle.pop_expired(HOLD_S) is not None:
         count -= 1
     assert count == 0
     assert not throttle.full
@@ -124,17 +124,17 @@ def test_the_time_until_the_next_turn_is_bounded() -> None:
 
 def test_the_requests_that_count_as_keep_alives() -> None:
     keeps = (model.KeepLease(7), model.KeepLease(2**62), model.KeepSession())
-    assert all(keeps_alive(write(request)) for request in keeps)
-    assert all(keeps_alive(codec.Relayed(write(request))) for request in keeps)
-    assert keeps_alive(codec.StatusRequest(1))
+    assert all(is_keep_alive_frame(write(request)) for request in keeps)
+    assert all(is_keep_alive_frame(codec.Relayed(write(request))) for request in keeps)
+    assert is_keep_alive_frame(codec.StatusRequest(1))
     others = (model.Put(b"k", b""), model.GrantLease(1000), model.RevokeLease(7), model.OpenSession(), model.Txn())
-    assert not any(keeps_alive(write(request)) for request in others)
-    assert not any(keeps_alive(codec.Relayed(write(request))) for request in others)
+    assert not any(is_keep_alive_frame(write(request)) for request in others)
+    assert not any(is_keep_alive_frame(codec.Relayed(write(request))) for request in others)
     odd = (b"", b"\xc0", b"\x92", b"\x00\x17")
-    assert [keeps_alive(codec.Write(1, 1, 1, 1, Raw(data))) for data in odd] == [False, False, False, True]
-    assert not keeps_alive(codec.StatusRequest(1, digest=True))
-    assert not keeps_alive(codec.WatchCredit(1, 5))
-    assert not keeps_alive(codec.Read(1, 0, 0, Raw(codec.encode_request(model.Range(b"k")))))
+    assert [is_keep_alive_frame(codec.Write(1, 1, 1, 1, Raw(data))) for data in odd] == [False, False, False, True]
+    assert not is_keep_alive_frame(codec.StatusRequest(1, digest=True))
+    assert not is_keep_alive_frame(codec.WatchCredit(1, 5))
+    assert not is_keep_alive_frame(codec.Read(1, 0, 0, Raw(codec.encode_request(model.Range(b"k")))))
 
 
 def test_the_limits_fit_those_of_our_client() -> None:

@@ -53,5 +53,5 @@ def test_a_new_leader_waits_only_if_there_was_a_follower() -> None:
     leader = Leader()
     for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
         leader.machine.backups = BackupNotes(followed_ms=followed_ms)
-        leader.followers.began_to_lead()
+        leader.followers.on_elected()
         assert leader.waited_s(100) == wait_s

@@ -228,7 +228,7 @@ def test_only_a_few_waiting_watches_look_for_room_at_once(setup: Setup) -> None:
         slow.read_all()
         looked += len(setup.hub._behind)
         setup.world.turn()
-    assert looked <= 100 / 2 * hub_module.ADMITTED_FIRST
+    assert looked <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
     # A watch that ends while it waits is not served.
     for number in range(1, 1001):
         setup.hub.cancel(codec.WatchCancel(number), slow)

@@ -344,7 +344,7 @@ async def test_a_certificate_ends_with_the_first_of_its_chain(
     assert shown["ends_with"] == "middle"
     assert datetime.fromisoformat(shown["valid_until"]) <= datetime.now(UTC) + timedelta(days=2)
     async with node(tmp_path, own.files("n1")) as cluster, aiohttp.ClientSession() as session:
-        assert DAY_S < cluster.node.certificate_left_s() <= 2 * DAY_S
+        assert DAY_S < cluster.node.certificate_expires_in_s() <= 2 * DAY_S
         assert "certificate_expires" in cluster.log.names()
         async with session.get(f"http://{cluster.node.http.address}/health") as response:
             assert response.status == 200

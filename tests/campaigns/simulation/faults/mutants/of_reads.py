@@ -66,7 +66,7 @@ def read_joins_an_earlier_barrier(patches: Patches) -> None:
         (
             "        if error is None:\n",
             "        if error is None:\n"
-            "            reads.extend(self._collecting)\n"
-            "            self._collecting = []\n",
+            "            reads.extend(self._next_round)\n"
+            "            self._next_round = []\n",
         ),
     )

@@ -162,7 +162,7 @@ def directory_is_claimed_first(patches: Patches) -> None:
         ServerNode,
         "_open",
         (
-            "self._directory.first_log(self._env.rng)",
+            "self._directory.ensure_log(self._env.rng)",
             "self._directory.claim(Meta.of(options.name, options.cluster_id))",
         ),
     )

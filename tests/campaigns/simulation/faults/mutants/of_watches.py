@@ -14,13 +14,15 @@ mutant = catalogue.mutant
 @mutant("X15a")
 def watches_resume_without_a_barrier(patches: Patches) -> None:
     """A replica that lags accepts a watch at once, although the client's revision is in the replica's future."""
-    patches.rewrite(WatchHub, "_barrier", ("self._raft.read_index(partial(self.order.run, passed))", "passed(None)"))
+    patches.rewrite(
+        WatchHub, "_start_barrier", ("self._raft.read_index(partial(self.order.run, passed))", "passed(None)")
+    )
 
 
 @mutant("X15b")
 def watches_miss_changes_in_a_snapshot(patches: Patches) -> None:
     """Watches miss the changes that a node received in a snapshot instead of applying them."""
-    patches.rewrite(WatchHub, "_all_fall_behind", ("watch.state is _State.LIVE", "False"))
+    patches.rewrite(WatchHub, "_mark_all_behind", ("watch.state is _State.LIVE", "False"))
 
 
 @mutant("X15c", aim="cut revisions")
@@ -54,4 +56,4 @@ def watches_further_behind_get_the_slice(patches: Patches) -> None:
 @mutant("X15g")
 def large_revisions_are_skipped(patches: Patches) -> None:
     """A revision with very many changes is skipped by all live watches, also by those that it matches."""
-    patches.rewrite(WatchHub, "_pass_over", ("watch.state is _State.LIVE", "False"))
+    patches.rewrite(WatchHub, "_defer_large_revision", ("watch.state is _State.LIVE", "False"))
