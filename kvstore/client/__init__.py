@@ -1,5 +1,5 @@
-"""The Python client. Begin with `client.py`, which has all calls. `sync.py` is its blocking form.
+"""The Python client. `client.py` defines the asyncio API, and `sync.py` its blocking equivalent.
 
-`transport/` sends requests and retries them. `transactions/`, `queue/`, `collections/` and `coordination/` (watches,
-leases and locks) are the features. `admin/` has the calls that ask every member, and `checks/` finds wrong uses.
+`transport/` sends and retries requests. `transactions/`, `queue/`, `collections/` and `coordination/` (watches, leases
+and locks) implement the features. `admin/` contains cluster-wide queries, and `checks/` detects misuse.
 """

@@ -1,10 +1,10 @@
-"""`Client`: the public calls of the store.
+"""The asyncio client API.
 
 This module converts calls to requests, and responses to return values. In `transport/`, `pool.py` chooses the node,
-`call.py` sends and retries requests, and `session.py` makes these retries idempotent for writes.
+`call.py` sends and retries requests, and `session.py` makes retried writes idempotent.
 
-A client can be used on several event loops. It has connections and a session for each of them (`loop_state.py`). After
-a fork, the child opens its own connections and session. A watch, lease or lock belongs to the loop that created it.
+A client can be used on several event loops, each with its own connections and session (`loop_state.py`). A forked child
+also opens its own. A watch, lease or lock belongs to the loop that created it.
 """
 
 from __future__ import annotations
@@ -122,23 +122,23 @@ from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
 from kvstore.system.timing.backoff import backoff_s
 
-if TYPE_CHECKING:  # type checkers bring this module with them
+if TYPE_CHECKING:  # bundled with type checkers
     from typing_extensions import TypeForm
 
-# For each level: its number in a request, and the nodes that may serve it.
+# Maps each consistency level to its wire value and the nodes that may serve it.
 _LEVELS: dict[str, tuple[int, Route]] = {
     "linearizable": (codec.ReadLevel.LINEARIZABLE, Route.ANY),
     "local": (codec.ReadLevel.LOCAL, Route.REPLICA),
 }
 
-# With a write intent, the second attempt commits. More are for a transaction that reads other keys each time.
+# A write intent normally lets the second attempt commit. The rest cover transactions whose read set keeps changing.
 TRANSACTION_ATTEMPTS = 32
-# The first wait is about as long as a commit. The last spreads hundreds of writers over as many commits.
+# The minimum is about one commit's latency. The maximum spreads hundreds of writers over as many commits.
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
-# A thousand small records take some 100 KiB. A page of large ones is cut at the limit of a result, 1 MiB.
+# A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
 SCAN_PAGE_RECORDS = 1000
-_COMPACT_AGAIN_S = 0.1  # a follower of backups polls five times a second
-_KEYS_AT_ONCE = 256  # this many of the longest keys fit into a request
+_COMPACT_AGAIN_S = 0.1  # a continuous backup polls five times a second
+_KEYS_AT_ONCE = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
@@ -170,7 +170,7 @@ class Client(Traceable):
     - You can cancel it. A write that was already sent may still take effect.
     """
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __init__(
         self,
@@ -184,8 +184,11 @@ class Client(Traceable):
         tls: ClientTls | None = None,
         chance: random.Random | None = None,
     ) -> None:
-        """Create a client without connecting. `credentials` are its access key, and `tls` enables encryption.
-        `connector` and `chance` (for random waits) are for embedded stores and tests."""
+        """Create a client without connecting.
+
+        `credentials` holds the access key, and `tls` enables encryption. `connector` and `chance` (the source of
+        backoff jitter) are for embedded stores and tests.
+        """
         self._endpoints = tuple(endpoints)
         self._timeout_s = checked_timeout(timeout_s)
         self._cluster_id = cluster_id
@@ -194,10 +197,10 @@ class Client(Traceable):
         self._connector = connector
         self._tls = tls
         self._chance = chance
-        self._cluster_met = ""  # the id of the cluster that responded last
+        self._cluster_met = ""
         self._revision = 0
         self._closed = False
-        self._state: LoopState | None = None  # of the loop that called last
+        self._state: LoopState | None = None  # cached for the most recently used loop
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
         self._tracing = Tracing()
         tell_of_forks(self)
@@ -205,8 +208,8 @@ class Client(Traceable):
     async def start(self) -> None:
         """Start connecting in the background.
 
-        You rarely need this, because the first call connects too. A closed client must be started again before use,
-        which `async with` and `with` do.
+        You rarely need this, because the client connects on first use. A closed client must be restarted before it is
+        used again, which `async with` and `with` do automatically.
         """
         self._closed = False
         self._loop_state().pool.seek()
@@ -229,7 +232,7 @@ class Client(Traceable):
         ]
         if here is not None:
             await clean_up(here.close())
-        if elsewhere:  # a loop that is ending may never do it
+        if elsewhere:  # a loop that is shutting down may never run them
             await asyncio.wait(elsewhere, timeout=2 * CLOSE_TIMEOUT_S)
 
     @property
@@ -266,7 +269,7 @@ class Client(Traceable):
             await kv.put(("session", "ab12"), "Ada", ttl=60)  # deleted after a minute
 
         - `ttl`: the record expires after this many seconds, at least 1. It never expires earlier, and may remain
-          readable for about two more seconds, plus a thousandth of `ttl`. Each put resets the time.
+          readable for about two more seconds, plus a thousandth of `ttl`. Each put resets the timer.
         - `lease`: the id of a lease. The record is deleted when that lease expires or is revoked. Without `ttl` and
           `lease`, the record is permanent, even if it was due to expire. `lease=record.lease` keeps its current expiry.
         - `prev`: also return the previous record, or `None` if the key was new.
@@ -279,11 +282,11 @@ class Client(Traceable):
     async def delete(
         self, key: Key, end: Key | None = None, *, prev: bool = False, timeout: float | None = None
     ) -> DeleteResult:
-        """Delete one key, or all keys from `key` up to, not including, `end`. Returns how many were `deleted`.
+        """Delete one key, or all keys from `key` up to `end` (exclusive). Returns how many were `deleted`.
 
             await kv.delete(b"user/1")
             await kv.delete(b"user/1", b"user/5")
-            await kv.delete(b"user/1", b"")  # an empty `end` means: no upper bound
+            await kv.delete(b"user/1", b"")  # an empty `end` means no upper bound
 
         Deleting a missing key is not an error. With `prev`, the result includes the deleted records.
 
@@ -332,7 +335,7 @@ class Client(Traceable):
     async def append(
         self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> AppendResult:
-        """Create a record whose key is `prefix` and the revision of this write. Returns the `key` and the `revision`.
+        """Create a record keyed by `prefix` followed by this write's revision. Returns the `key` and the `revision`.
 
             result = await kv.append(("log", "ada"), "opened")
             print(result.parts)  # ("log", "ada", Position(revision=42, number=0))
@@ -376,7 +379,7 @@ class Client(Traceable):
         try:
             request = Txn(tuple(compare), tuple(success), tuple(failure))
         except TypeError as error:
-            raise TypeError("compare, success and failure need lists: compare=[kvstore.absent(key)]") from error
+            raise TypeError("compare, success and failure must be lists: compare=[kvstore.absent(key)]") from error
         if limits.is_read_only(request):
             return expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
         return expect(await self._write(request, timeout), TxnResult)
@@ -392,7 +395,7 @@ class Client(Traceable):
         """
         check_int("revision", revision)
         now = asyncio.get_running_loop().time
-        deadline = now() + 2 * model.COMPACTION_WAIT_S  # a new leader begins the wait anew
+        deadline = now() + 2 * model.COMPACTION_WAIT_S  # a new leader restarts the wait
         while True:
             try:
                 return expect(await self._write(Compact(revision), timeout), CompactResult)
@@ -595,7 +598,7 @@ class Client(Traceable):
         - `default`: text or bytes. If the key is missing, return a record with this value, whose `version` and
           revisions are 0. Nothing is written.
         - `level`: `"linearizable"` sees every write that was acknowledged before the call began, whoever wrote it.
-          `"local"` asks a single replica, which has lower latency. The result may be stale, but is never older than
+          `"local"` reads from one replica, which has lower latency. The result may be stale, but is never older than
           what this client has seen.
         - `revision`: read the MVCC version that the record had at this revision. 0 is the newest.
 
@@ -654,7 +657,7 @@ class Client(Traceable):
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> RangeResult:
-        """Return the records from `start` up to, not including, `end`, or those whose keys start with `prefix`.
+        """Return the records from `start` up to `end` (exclusive), or those whose keys start with `prefix`.
 
             result = await kv.range(prefix=b"order/", limit=100)
             for record in result.records:
@@ -669,7 +672,7 @@ class Client(Traceable):
         - `keys_only`: return records without their values.
         - `count_only`: return only `count`, the number of records in the range. (Otherwise, if there are `more`,
           `count` is a lower bound: the store looks at most 1,000 records ahead.)
-        - `reverse`: begin with the last key.
+        - `reverse`: return records in descending order.
         - `sort`: order by a field other than the key. A range of more than 100,000 records or 64 MiB then raises
           `Refused` with the code `range_too_large`. The result must fit into 1 MiB unless you pass a `limit`.
         - `level`, `revision`: see `get`.
@@ -680,7 +683,7 @@ class Client(Traceable):
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         ask, whom = _level(level)
         result = expect(await self._read(request, ask, revision, timeout, whom), RangeResult)
-        while count_only and result.more:  # one request counts only a part; all parts are of one revision
+        while count_only and result.more:  # large ranges are counted in parts, all at the same revision
             at = revision or result.revision
             rest = Range(key_after(result.records[0].key), end, 0, at, False, True)
             part = await self._read_at(rest, timeout)
@@ -688,7 +691,7 @@ class Client(Traceable):
         return await self._whole_range(request, result, timeout) if result.more and not limit else result
 
     async def _whole_range(self, request: Range, first: RangeResult, timeout: float | None) -> RangeResult:
-        """Return all records of a range whose `first` page was cut."""
+        """Fetch the pages after `first_page`, and return all records as one result."""
         if request.sort is not SortBy.KEY:
             raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
         records: list[Record] = []
@@ -699,15 +702,15 @@ class Client(Traceable):
                 size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
                 if len(records) > model.SCANNED_MAX or size_bytes > model.SCANNED_BYTES_MAX:
                     raise Refused(
-                        f"this range has more than {model.SCANNED_MAX} records or {model.SCANNED_BYTES_MAX} bytes: "
-                        "pass a limit, or read it with `scan`",
+                        f"this range contains more than {model.SCANNED_MAX} records or {model.SCANNED_BYTES_MAX} "
+                        "bytes: pass a limit, or read it with `scan`",
                         code="range_too_large",
                         key=request.start,
                     )
         return RangeResult(first.revision, tuple(records), len(records))
 
     async def _pages(self, request: Range, page: RangeResult, timeout: float | None) -> AsyncGenerator[RangeResult]:
-        """Yield `page`, which is the response to `request`, and the further pages of its range at the same revision."""
+        """Yield `page`, the response to `request`, followed by the remaining pages at the same revision."""
         request = replace(request, revision=request.revision or page.revision)
         yield page
         while page.more:
@@ -731,7 +734,7 @@ class Client(Traceable):
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> AsyncIterator[Record]:
-        """Iterate over all records of a range, of a prefix or of the whole store, in the order of their keys.
+        """Iterate over the records in a range, a prefix or the whole store, in key order.
 
             async for record in kv.scan(prefix=b"order/"):
                 print(record.key, record.value)
@@ -743,7 +746,7 @@ class Client(Traceable):
         """
         start, end = bounds(start, end, prefix)
         if end is None:
-            raise ValueError('this scan would read one key only: write `prefix=`, or pass an end ("" for no bound)')
+            raise ValueError('this scan would read only one key: use `prefix=`, or pass an end ("" for no bound)')
         check_int("revision", revision)
         check_int("page_records", page_records)
         if page_records < 1:
@@ -772,13 +775,13 @@ class Client(Traceable):
             page = await kv.page(("orders", "ada"), limit=20)
             page = await kv.page(("orders", "ada"), limit=20, cursor=page.cursor)
 
-        A cursor is URL-safe text that never expires. It is safe to accept from untrusted callers, because it cannot
-        lead outside the prefix. It is not encrypted, and reveals the last key of the page without the prefix.
+        A cursor is a URL-safe string that never expires. It is safe to accept from untrusted callers, because it cannot
+        escape the prefix. It is not encrypted, and reveals the last key of the page without the prefix.
 
         Pages do not share a snapshot, but a record that exists throughout appears on exactly one of them. A page holds
         at most 1 MiB. See `range` for the other arguments.
 
-        Raises `ValueError` if the cursor is damaged, or comes from another prefix or order.
+        Raises `ValueError` if the cursor is malformed, or belongs to a different prefix or order.
         """
         prefix, reverse = key_bytes(prefix, "prefix"), bool(reverse)
         check_int("limit", limit)
@@ -802,11 +805,11 @@ class Client(Traceable):
         address: str = "",
         timeout: float | None = None,
     ) -> DigestResult:
-        """Return a hash over the records from `start` up to, not including, `end`, as they were at `revision`.
+        """Return a hash of the records from `start` up to `end` (exclusive), as of `revision`.
 
-        This is how `kvstore verify` compares replicas: if two of them return different hashes, one is damaged. One call
-        hashes at most `limit` records or `limit_bytes` bytes, and returns the `last` key in the hash, which is empty at
-        the end of the range. `address` is the node to ask. Without it, any node responds.
+        `kvstore verify` uses this to compare replicas: if two hashes differ, one replica is damaged. Each call hashes
+        at most `limit` records or `limit_bytes` bytes, and returns the `last` key that it hashed, which is empty at the
+        end of the range. `address` selects the node to query. By default, any node may respond.
         """
         request = model.Digest(key_bytes(start, "start"), key_bytes(end, "end"), revision, limit, limit_bytes)
         level = codec.ReadLevel.LOCAL
@@ -821,8 +824,8 @@ class Client(Traceable):
     ) -> BackupResult:
         """Write a snapshot of all records and leases to a new file at `path`, while the store remains available.
 
-            made = await kv.backup("shop.backup")
-            print(made.records, made.size_bytes)
+            result = await kv.backup("shop.backup")
+            print(result.records, result.size_bytes)
 
         `kvstore restore` creates a store from the file. It is written as `PATH.*.part` and renamed once it is complete
         and on disk, so a failed backup leaves `path` unchanged. `progress(done, total)` is called periodically, with
@@ -841,9 +844,8 @@ class Client(Traceable):
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
         """Return one page of a snapshot of all records. Internal: applications use `backup`.
 
-        The first call has `export` 0 and begins an export. The next calls have the `export` of its response, and `page`
-        1, 2, and so on. Only the node at `address` has those pages. Raises `Refused` with the code `export_ended` if it
-        has dropped them.
+        Pass `export=0` to start an export, then the returned `export` id with `page` 1, 2 and so on. Only the node at
+        `address` can serve those pages. Raises `Refused` with the code `export_ended` if it has discarded them.
         """
         level = codec.ReadLevel.LOCAL if export else codec.ReadLevel.LINEARIZABLE
         result = await self._read(model.Export(export, page, limit), level, 0, None, Route.ANY, address)
@@ -878,7 +880,7 @@ class Client(Traceable):
 
         The watch continues through leader changes and node restarts. See `range` for `start`, `end` and `prefix`.
 
-        - `from_revision`: begin with the changes of this revision. 0 means from now on.
+        - `from_revision`: the first revision to deliver. 0 means from now on.
         - `fingerprint`: the `Watch.fingerprint` of the watch that this one resumes.
         - `future`: wait if the store has not reached `from_revision`. Without it, that raises `Refused` with the code
           `revision_in_future`, because a new store may have fewer revisions than the old one had.
@@ -897,11 +899,11 @@ class Client(Traceable):
         limits.check_watch(start, end, from_revision, model.WATCH_WINDOW_BYTES_MAX)
         if fingerprint is not None:
             revision, checksum = fingerprint
-            check_int("the revision of fingerprint", revision)
-            check_int("the checksum of fingerprint", checksum)
+            check_int("fingerprint revision", revision)
+            check_int("fingerprint checksum", checksum)
             if not (0 <= revision <= model.INT64_MAX and 0 <= checksum <= model.INT64_MAX):
-                raise ValueError(f"{fingerprint} is not the fingerprint of a watch")
-            fingerprint = revision, checksum  # JSON gives a list
+                raise ValueError(f"{fingerprint} is not a valid watch fingerprint")
+            fingerprint = revision, checksum  # a JSON round trip turns the tuple into a list
         state = self._loop_state()
         what = What(start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint)
         stream = Stream(state.loop, state.pool, state.chance, what, self._timeout(timeout), state.streams.pop)
@@ -948,10 +950,10 @@ class Client(Traceable):
         `run_transaction` raise `RuntimeError`, also through a collection or a queue.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
-        intent, other writes of the keys that it read wait, for at most 2 seconds. `timeout` applies to this wait, to
+        intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to
         each read, and to the commit.
 
-        Raises `Conflict` if it got no write intent in time or if all attempts failed. Raises `OutcomeUnknown`, without
+        Raises `Conflict` if the wait for an intent times out or all attempts fail. Raises `OutcomeUnknown`, without
         a retry, if the commit may or may not have taken effect.
         """
         check_not_in_transaction(self)
@@ -971,7 +973,7 @@ class Client(Traceable):
                     refusal = error
                 await tries.wait_for_retry(refusal)
         finally:
-            with suppress(RuntimeError):  # the garbage collector has closed this coroutine, outside its loop
+            with suppress(RuntimeError):  # the garbage collector may close this coroutine outside its loop
                 tries.release_intent()
 
     async def wait_for_others(self, attempt: int) -> None:
@@ -987,7 +989,7 @@ class Client(Traceable):
     async def status(self, address: str = "", *, digest: bool = False, timeout: float | None = None) -> NodeStatus:
         """Return one node's view of the cluster: its own role, the leader and the members.
 
-        `address` is the node to ask, as `host:port`. Without it, any node responds. With `digest`, the node also hashes
+        `address` (`host:port`) selects the node, and defaults to any node. With `digest`, the node also hashes
         all its records, which takes time proportional to their number.
         """
         return await self._status(address, digest, timeout)
@@ -997,7 +999,7 @@ class Client(Traceable):
 
             print((await kv.report()).statistics["disk_free_bytes"])
 
-        See `status` for `address`. Any access key may call this, and the report is filtered by its rights.
+        See `status` for `address`. Any access key may call this, and the report is filtered by its permissions.
         """
         result = await self._read(model.Report(), codec.ReadLevel.LOCAL, 0, timeout, Route.ANY, address)
         return expect(result, NodeReport)
@@ -1016,7 +1018,7 @@ class Client(Traceable):
             for group in await kv.sizes():
                 print(group.prefix, group.records, group.size_bytes)
 
-        A group ends with the next `/` or `:` of its keys, or with the next part of a tuple. Counting stops after about
+        Keys are grouped up to the next `/` or `:`, or by the next part of a tuple. Counting stops after about
         `records_max` records, or earlier if they are large, and unfinished groups are not marked `complete`. The
         records are read in pages that do not share a snapshot, and `timeout` applies to each page. See `get` for
         `level`.
@@ -1035,16 +1037,16 @@ class Client(Traceable):
     async def note_backup(
         self, revision: int, age_s: float = 0.0, following: bool = False, *, timeout: float | None = None
     ) -> None:
-        """Tell the cluster that a backup of `revision` is complete and on disk. `backup` calls this for you.
+        """Record that a backup of `revision` is complete and on disk. `backup` calls this for you.
 
         The backup reflects the store as it was `age_s` seconds ago. `following` is true for a continuous backup. The
-        nodes export the age of the newest backup. This call creates no revision, and requires the right to read all
-        records.
+        nodes export the age of the newest backup as a metric. This call creates no revision, and requires permission to
+        read all records.
         """
         expect(await self._write(model.NoteBackup(revision, round(age_s * 1000), following), timeout), DoneResult)
 
     async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None:
-        """Raise the alarm `backup_failed`. It lasts until a later backup is noted, and at least for an hour.
+        """Raise the `backup_failed` alarm, which lasts for at least an hour and until a later backup is recorded.
 
         `problem` tells the operator what went wrong, and is truncated to 500 characters. See also `note_backup`.
         """
@@ -1063,7 +1065,7 @@ class Client(Traceable):
     ) -> tuple[Member, ...]:
         """Add a node as a learner (a non-voting member), as `kvstore join` does. Returns all members.
 
-        Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member has
+        Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member uses
         the address.
         """
         return await self._admin(
@@ -1081,7 +1083,7 @@ class Client(Traceable):
     async def member_remove(
         self, name: str, *, force: bool = False, timeout: float | None = None
     ) -> tuple[Member, ...]:
-        """Remove a member from the cluster. Returns the others.
+        """Remove a member from the cluster. Returns the remaining members.
 
         Raises `Refused` with the code `would_lose_quorum` if the live nodes would not form a majority of the remaining
         members. `force` removes the member anyway, which leaves the cluster unavailable until enough nodes return.
@@ -1151,11 +1153,11 @@ class Client(Traceable):
         admin: bool | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change the rights of an access key. Omitted rights are left unchanged.
+        """Change the permissions of an access key. Omitted permissions are left unchanged.
 
             await kv.access_change("shop", read=[b"order/"])
 
-        Revoking a right affects every request after this call, and ends the watches that depended on it.
+        Revoking a permission affects every request after this call, and ends the watches that depended on it.
 
         Raises `Refused` with the code `access_key_unknown` or `admin_key_needed`.
         """
@@ -1171,7 +1173,7 @@ class Client(Traceable):
         expect(await self._write(request, timeout), DoneResult)
 
     async def access_remove(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove an access key. Every node refuses it from then on, and ends its connections and watches.
+        """Remove an access key. Every node then rejects it, and closes its connections and watches.
 
             await kv.access_remove("shop")
 
@@ -1188,7 +1190,7 @@ class Client(Traceable):
 
         `access_end_secret` revokes the old secret earlier. See `access_add` for `secret`.
 
-        Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are valid already.
+        Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are already valid.
         """
         secret = check_secret(secret or new_secret())
         request = AddSecret(name, hash_of(secret), ttl_ms(overlap_s))
@@ -1203,7 +1205,7 @@ class Client(Traceable):
         expect(await self._write(EndSecret(name, number), timeout), DoneResult)
 
     async def access_list(self, *, timeout: float | None = None) -> tuple[AccessKey, ...]:
-        """Return all access keys, in the order of their names. If there is none, every client may do everything.
+        """Return all access keys, sorted by name. If there are none, access control is disabled.
 
         `timeout` applies to each page of a thousand keys.
         """
@@ -1221,7 +1223,7 @@ class Client(Traceable):
 
             await kv.certificates_revoke("laptop", math.ceil(time.time()))
 
-        Every node refuses them as soon as it has applied this, and ends their connections. Later certificates with the
+        Once a node applies the revocation, it rejects them and closes their connections. Later certificates with the
         same name are valid. `before_s=0` lifts the revocation.
 
         Unlike `kvstore certs revoke`, this does not check whether you or a member still use such a certificate. Raises
@@ -1230,11 +1232,11 @@ class Client(Traceable):
         expect(await self._write(RevokeCertificates(name, before_s), timeout), DoneResult)
 
     async def certificates_revoked(self, *, timeout: float | None = None) -> dict[str, int]:
-        """Return for each name the time before which its certificates are revoked, in seconds since 1970."""
+        """Return a mapping from certificate names to their revocation cutoffs, in seconds since 1970."""
         result = await self._read(ListRevoked(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return expect(result, RevokedList).before_s
 
-    # --- one request: check it, encode it, send it --------------------------------------------------------------------
+    # --- request submission -------------------------------------------------------------------------------------------
 
     def _timeout(self, timeout: float | None) -> float:
         return self._timeout_s if timeout is None else checked_timeout(timeout)
@@ -1271,7 +1273,7 @@ class Client(Traceable):
         limits.check_read(request, len(body))
         state = self._loop_state()
         loop = state.loop
-        # Taken now: responses that come while this read waits must not make it wait for more.
+        # Capture the minimum revision now, so that later responses cannot raise it while this read is pending.
         is_of_now = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
         least = max(self._revision, revision) if is_of_now else 0
         deadline = loop.time() + self._timeout(timeout)
@@ -1280,9 +1282,11 @@ class Client(Traceable):
         return call
 
     async def _read_at(self, request: Range, timeout: float | None) -> RangeResult:
-        """Read at a revision that a linearizable read has returned. It is committed and never changes, so every node
-        that has reached it gives the same response, without asking a majority. The leader has reached it; a replica may
-        lag."""
+        """Read at a revision that an earlier read returned.
+
+        A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
+        preferred, because followers may lag.
+        """
         result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
         return expect(result, RangeResult)
 
@@ -1294,11 +1298,11 @@ class Client(Traceable):
         timeout: float | None = None,
         on_late: Callable[[CommandsResult], object] | None = None,
     ) -> asyncio.Future[CommandsResult]:
-        """Run commands for a gateway. Internal. Returns a future rather than a coroutine, because that is faster.
+        """Run commands for a gateway. Internal. Returns a future rather than a coroutine, for speed.
 
-        `writes` is whether one of the commands may change something. The future raises what every call raises.
-        If a write raises `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store responds
-        again, within a minute. If its `answers` are empty, the commands have not run, and never will.
+        Set `writes` if any command may modify data. The future raises the usual client errors. If a write times out
+        with `OutcomeUnknown` and the store responds within the next minute, `on_late` receives the result. Empty
+        `answers` mean that the commands did not run and never will.
         """
         call: Call
         if writes and on_late is not None:
@@ -1328,7 +1332,7 @@ class Client(Traceable):
         if revision > self._revision:
             self._revision = revision
         elif revision < seen == self._revision and isinstance(result, (RangeResult, TxnResult)):
-            self._revision = revision  # the disks were rolled back. Local reads must not wait for lost revisions
+            self._revision = revision  # after a disk rollback, local reads must not wait for lost revisions
         return result
 
     async def _status(self, address: str, digest: bool, timeout: float | None) -> NodeStatus:
@@ -1362,14 +1366,14 @@ class Client(Traceable):
     # --- event loops --------------------------------------------------------------------------------------------------
 
     def _loop_state(self) -> LoopState:
-        """Return the parts that belong to the running loop. Raises `Unavailable` (`closed`)."""
+        """Return the state for the running loop. Raises `Unavailable` (`closed`)."""
         state = self._state
         if state is not None and state.loop is get_running_loop() and not state.closed:
             return state
         return self._enter_loop(get_running_loop())
 
     def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
-        """Find or make the parts for `loop`, which is not the loop of the last call."""
+        """Switch to the state for `loop`, creating it if necessary."""
         if self._closed:
             raise client_closed()
         for ended in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
@@ -1392,22 +1396,24 @@ class Client(Traceable):
         return state
 
     def _joined(self, cluster_id: str) -> bool:
-        """Note which cluster has responded. Returns True if it is not the one that responded before. Then the revisions
-        that the old cluster returned mean nothing any more."""
+        """Record the connected cluster, and return True if it replaced a different one.
+
+        Revisions seen in the previous cluster are meaningless in the new one, and are discarded.
+        """
         before, self._cluster_met = self._cluster_met, cluster_id
         if not before or before == cluster_id:
             return False
         self._revision = 0
         _log.warning(
-            "cluster %s has taken the place of cluster %s, and this client now uses it%s",
+            "cluster %s has replaced cluster %s, and this client now uses it%s",
             cluster_id,
             before,
-            "" if self._cluster_file else "; to refuse other clusters, pass cluster_id or cluster_file",
+            "" if self._cluster_file else "; to reject other clusters, pass cluster_id or cluster_file",
         )
         return True
 
     def _forked(self) -> object:
-        """Forget the parts that belong to the parent process. Returns them."""
+        """Detach and return the state inherited from the parent process."""
         states, self._states, self._state = self._states, {}, None
         return states
 
@@ -1420,12 +1426,11 @@ def _level(level: str) -> tuple[int, Route]:
 
 
 def client_closed() -> Unavailable:
-    """Return the error for a call on a client that is closed."""
     return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
 
 
 def expect(result: object, kind: type[_T]) -> _T:
-    """Return `result`, which has to be of this type. Raises `InternalError`."""
+    """Return `result`, or raise `InternalError` if it is not an instance of `kind`."""
     if not isinstance(result, kind):
         raise InternalError(f"the server responded with {type(result).__name__} instead of {kind.__name__}")
     return result

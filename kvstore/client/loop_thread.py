@@ -1,7 +1,7 @@
-"""The thread with the event loop on which blocking clients run.
+"""The background event loop thread behind blocking clients.
 
-A client of a cluster has a thread of its own. Clients of the same embedded store share one, because a store lives on
-one loop. The thread ends when its last client has left.
+Each cluster client has its own thread. Clients of the same embedded store share one, because a store is bound to a
+single loop. The thread is reference-counted, and stops when its last client releases it.
 """
 
 from __future__ import annotations
@@ -17,27 +17,28 @@ from collections.abc import Callable
 from kvstore.client.checks.forks import tell_of_forks
 from kvstore.protocol.errors import Unavailable
 
-# How long the end of a program, or the opening of a store, waits for dropped clients. Closing usually takes
-# milliseconds, and a second if a cluster is unavailable. The rest is for a store on a slow disk.
+# How long to wait for garbage-collected clients to close, at exit or before opening a store. Closing usually takes
+# milliseconds, or a second if the cluster is unavailable. The margin allows for slow disks.
 DROPPED_WAIT_S = 10.0
-# How long the thread that drops the client of an embedded store waits. It may hold a lock that closing needs, such as
-# that of a log handler. Then it loses this time, and the store is closed afterwards.
+# How long a thread blocks when it garbage-collects an embedded store's client. The wait is bounded because that thread
+# may hold a lock that closing needs, such as a log handler's.
 RELEASE_WAIT_S = 2.0
 
 _log = logging.getLogger("kvstore")
 _of_folder: dict[str, LoopThread] = {}
-# Guards `_of_folder` and the numbers of clients. No loop's thread takes it. Reentrant, because the garbage collector
-# may run in between.
+# Guards `_threads_by_directory` and the client counts. Loop threads never acquire it. It is reentrant because the
+# garbage collector may run while it is held.
 _counting = threading.RLock()
-_dropped: set[concurrent.futures.Future[None]] = set()  # one for each dropped client that is not closed yet
+_dropped: set[concurrent.futures.Future[None]] = set()  # one per garbage-collected client
 
 
 class LoopThread:
     @classmethod
     def enter(cls, folder: str) -> LoopThread:
-        """Return the thread of the store in `folder`, or a new one if `folder` is empty. Call `leave` afterwards.
+        """Return the shared thread for the store in `directory`, or a new one if no directory is given.
 
-        Raises `Unavailable` if the system has no thread or descriptor left."""
+        Call `release` when done. Raises `Unavailable` if the system is out of threads or file descriptors.
+        """
         with _counting:
             found = _of_folder.get(folder) or cls(folder)
             found._clients += 1
@@ -52,7 +53,7 @@ class LoopThread:
             self.loop = asyncio.new_event_loop()
         except OSError as error:
             raise _cannot_begin(error) from error
-        # A daemon, so that a program ends even if it forgets to close its client.
+        # A daemon thread lets the program exit even if it never closes its client.
         self._thread = threading.Thread(target=self._turn, name="kvstore-client", daemon=True)
         try:
             self._thread.start()
@@ -66,7 +67,7 @@ class LoopThread:
         return threading.current_thread() is self._thread
 
     def leave(self) -> None:
-        """End the thread and all that runs on it, unless another client uses it."""
+        """Drop one reference. The last one cancels all tasks and stops the thread."""
         with _counting:
             self._clients -= 1
             if self._clients:
@@ -78,11 +79,12 @@ class LoopThread:
         self.loop.close()
 
     def close_dropped(self, close: Callable[[], None], leave: Callable[[], None]) -> None:
-        """Have `close` and then `leave` called in a new thread.
+        """Run `close` and then `release` in a new thread.
 
-        The garbage collector calls this in any thread, also in the loop's, and while that thread holds any lock. So
-        this takes no lock, and leaves the start of the new thread to the loop. Where it can, it waits briefly until a
-        store is closed, because the program may delete the folder next."""
+        The garbage collector may call this from any thread, including the loop's, with arbitrary locks held. It
+        therefore takes no locks and lets the loop start the new thread. Where possible, it waits briefly for an
+        embedded store to close, because the program may be about to delete the directory.
+        """
         done: concurrent.futures.Future[None] = concurrent.futures.Future()
 
         def end() -> None:
@@ -101,8 +103,8 @@ class LoopThread:
                 threading.Thread(target=closing, name="kvstore-closing", daemon=True).start()
             except RuntimeError as error:
                 end()
-                if threading.main_thread().is_alive():  # otherwise the program ends, and the system frees everything
-                    _log.warning("a dropped client stays open (%s): close each client after its last use", error)
+                if threading.main_thread().is_alive():  # at exit, the OS frees everything anyway
+                    _log.warning("cannot close a garbage-collected client (%s): close each client explicitly", error)
 
         _dropped.add(done)
         self.loop.call_soon_threadsafe(start)
@@ -114,16 +116,16 @@ class LoopThread:
             try:
                 self.loop.run_forever()
                 return
-            # `sys.exit` in a callback, for example. It would end this thread only, and all calls would wait.
+            # A `sys.exit` in a callback, for example, would stop only this thread and leave every call hanging.
             except BaseException:
-                _log.exception("a callback cannot end the process from the client's thread; the client goes on")
+                _log.exception("a callback cannot exit the process from the client's thread; the client keeps running")
 
     def _forked(self) -> object:
         return self
 
 
 async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:
-    """Cancel the tasks that `tasks()` returns, except the current one, and wait for their end."""
+    """Cancel and await all of `tasks()` except the current task."""
     others = tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
@@ -131,24 +133,24 @@ async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:
 
 
 async def dropped_are_closed() -> None:
-    """Wait until the clients that were dropped so far have released their folders."""
+    """Wait for garbage-collected clients to release their data directories."""
     if waiting := [asyncio.wrap_future(done) for done in _dropped.copy()]:
         await asyncio.wait(waiting, timeout=DROPPED_WAIT_S)
 
 
 @atexit.register
 def _wait_for_dropped() -> None:
-    """The end of the interpreter would stop a daemon thread while it closes RocksDB, which aborts the process."""
+    """Delay interpreter shutdown, because killing a daemon thread while it closes RocksDB aborts the process."""
     concurrent.futures.wait(_dropped.copy(), DROPPED_WAIT_S)
 
 
 def _cannot_begin(error: Exception) -> Unavailable:
-    return Unavailable(f"this client cannot start now, and nothing was sent: {error}; try again")
+    return Unavailable(f"cannot start the client, so nothing was sent: {error}; try again")
 
 
 def _forget_the_parent() -> None:
     global _counting
-    _counting = threading.RLock()  # a thread of the parent may have held it
+    _counting = threading.RLock()  # another thread may have held it during the fork
     _of_folder.clear()
     _dropped.clear()
 

@@ -1,7 +1,7 @@
-"""Finds out which prefixes take the space of a store, in pages of bounded cost (`state/sizes.py`).
+"""Measures space usage by prefix, in pages of bounded cost (see `state/sizes.py`).
 
-If a page ends inside a group, the rest of this group is put off (round robin), and the search continues behind it. So
-one huge group cannot hide the groups after it, and small groups are counted to their end.
+When a page ends inside a group, the rest of that group is deferred and the scan skips past it. Unfinished groups are
+counted round-robin, so one huge group cannot hide those after it, and small groups are counted completely.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvstore.protocol.model import DIGEST_RECORDS_MAX, CountSizes, PrefixSize, S
 
 # A node counts a million records in a few seconds.
 RECORDS_MAX = 1_000_000
-# More than a person reads.
+# A longer list would be too much to read.
 _SHOWN_MAX = 100
 _OTHERS = b""
 
@@ -21,9 +21,9 @@ _OTHERS = b""
 async def count_sizes(
     read: Callable[[CountSizes], Awaitable[SizesPage]], prefix: bytes, records_max: int
 ) -> tuple[PrefixSize, ...]:
-    """Return what `Client.sizes` returns."""
+    """Return the largest groups under `prefix`. See `Client.sizes`."""
     records, size_bytes = Counter[bytes](), Counter[bytes]()
-    waiting = deque([(_OTHERS, prefix)])  # each group that is not counted to its end, and its next key
+    waiting = deque([(_OTHERS, prefix)])  # (unfinished group, next key)
 
     def largest() -> list[bytes]:
         return [group for group, _ in size_bytes.most_common(_SHOWN_MAX + 1) if group != _OTHERS][:_SHOWN_MAX]
@@ -43,7 +43,7 @@ async def count_sizes(
         if not page.next_key:
             records_max -= sum(count for count, _ in page.groups.values())
             continue
-        records_max -= DIGEST_RECORDS_MAX  # a page with few large records costs as much
+        records_max -= DIGEST_RECORDS_MAX  # a page cut short by large records costs as much as a full one
         if group == _OTHERS and page.next_group and (behind := prefix_end(prefix + page.next_group)) != end:
             waiting.append((_OTHERS, behind))
         waiting.append((page.next_group or group, page.next_key))

@@ -29,7 +29,7 @@ class Spans:
         return self._span(name, trace.SpanKind.CLIENT, {"db.system.name": "kvstore", "db.operation.name": name})
 
     def suppressed(self) -> AbstractContextManager[None]:
-        """Return a block in which only jobs are traced, so that a worker's polling creates no spans."""
+        """Return a context manager in which only jobs are traced, so that a worker's polling creates no spans."""
         return _attached(context.set_value(_SUPPRESSED, True))
 
     def traceparent(self) -> str:

@@ -1,15 +1,14 @@
-"""The client for programs without asyncio, such as Flask, Django and scripts.
+"""The blocking client, for Flask, Django, scripts and other programs without asyncio.
 
-Every call has the name, arguments, result and errors of the same call of `Client`. It blocks its thread until the
-response comes. All threads of a process can share one `SyncClient`, with its connections and its batches.
+Every method has the same name, arguments, result and errors as its `Client` counterpart. All threads of a process can
+share one `SyncClient`, and with it the connections and request batching.
 
-The asyncio client runs on an event loop in a thread of its own, which starts with the first call. After a fork, the
-child starts its own thread and session at its first call. (Servers that load the application and then fork their
-workers do that.) A lock, lease, watch or transaction that was begun before the fork stays with the parent. If the child
-uses it, it raises `Unavailable` (`closed`), and leaving its block does nothing. The same holds after the client was
-closed.
+The underlying asyncio client runs in a background thread, which starts on first use. A forked child, such as a worker
+of a pre-fork server, starts its own thread and session. Locks, leases, watches and transactions created before the fork
+stay with the parent: using one in the child raises `Unavailable` (`closed`), and leaving its block does nothing. The
+same applies after the client is closed.
 
-A client that is dropped is closed. Its collections, queues, watches, locks and iterators keep it alive.
+A client is closed when it is garbage collected. Its collections, queues, watches, locks and iterators keep it alive.
 """
 
 from __future__ import annotations
@@ -61,26 +60,26 @@ from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, Fingerprint, Put, Record, TxnResult
 
-if TYPE_CHECKING:  # type checkers bring this module with them
+if TYPE_CHECKING:  # bundled with type checkers
     from typing_extensions import TypeForm
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Default = TypeVar("Default")
 Item = TypeVar("Item")
-Part = TypeVar("Part")
-Part_co = TypeVar("Part_co", covariant=True)
-Call = TypeVar("Call", bound=Callable[..., Any])
+Part = TypeVar("Wrapped")
+Part_co = TypeVar("Wrapped_co", covariant=True)
+Call = TypeVar("Func", bound=Callable[..., Any])
 
-# A person waits this long for Ctrl-C at most, and a thread that wakes up this often costs nothing.
+# The longest delay before Ctrl-C takes effect. Waking up this often costs next to nothing.
 WAKE_S = 1.0
 
 
 class _Thread:
-    """An asyncio client on its `LoopThread`. It is closed when `owner` is dropped."""
+    """An asyncio client running on a `LoopThread`. It is closed when `owner` is garbage collected."""
 
     def __init__(self, owner: SyncClient) -> None:
-        """Raises `Unavailable` if the system has no thread or descriptor left, and every error of the client."""
+        """Start the client. Raises its startup errors, or `Unavailable` if out of threads or file descriptors."""
         make_client = owner._make_client
         self.owner = weakref.ref(owner)
         self._pid = os.getpid()
@@ -88,9 +87,9 @@ class _Thread:
         self._loop = self._thread.loop
         self._ending = False
         self._under_way: set[asyncio.Task[Any]] = set()
-        self.workers: set[asyncio.Task[Any]] = set()  # the calls of `TypedQueue.work`
-        # Held while work is given to the loop, so that none comes after the loop has ended and waits for ever.
-        # Reentrant, because the garbage collector may run in between.
+        self.workers: set[asyncio.Task[Any]] = set()  # tasks running `TypedQueue.work`
+        # Prevents work from being submitted to a stopped loop, where it would hang. The lock is reentrant because the
+        # garbage collector may run while it is held.
         self._submitting = threading.RLock()
         try:
             self.client = self.run(lambda: _started(make_client))
@@ -99,11 +98,11 @@ class _Thread:
             raise
         self.client._tracing = owner._tracing
         self._when_dropped = weakref.finalize(owner, self._dropped)
-        self._when_dropped.atexit = False  # functions of `atexit` may still use the client
+        self._when_dropped.atexit = False  # `atexit` handlers may still use the client
 
     @property
     def here(self) -> bool:
-        """True if the thread belongs to this process and still works."""
+        """True if the thread belongs to this process and has not been stopped."""
         return not self._ending and self._pid == os.getpid()
 
     @property
@@ -112,7 +111,9 @@ class _Thread:
 
     def check_not_current(self) -> None:
         if self.is_current:
-            raise RuntimeError("a callback of this client must not wait for the client; do the work in another thread")
+            raise RuntimeError(
+                "a callback must not make blocking calls on its own client; do the work in another thread"
+            )
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on the loop, and wait for its result."""
@@ -134,9 +135,8 @@ class _Thread:
         try:
             return _result_of(self.submit(awaited))
         except BaseException:
-            # Either the work has failed, and then it is done. Or Ctrl-C or another signal has interrupted the waiting,
-            # and then the work must be cancelled. The loop may have the call already although `submit` has not returned
-            # yet.
+            # If a signal such as Ctrl-C interrupted the wait, the work must be cancelled. It may already be scheduled
+            # even if `submit` has not returned.
             given_up = True
             if self.here and not (task is not None and task.done()):
                 with self._submitting:
@@ -147,7 +147,9 @@ class _Thread:
     def submit(self, work: Callable[[], Awaitable[T]]) -> SimpleQueue[asyncio.Task[T]]:
         """Start `work` on the loop, and return a queue that receives its task when it has finished."""
         if self._pid != os.getpid():
-            raise Unavailable("this was begun before a fork, and only the parent process can use it", code="closed")
+            raise Unavailable(
+                "this object was created before a fork, and only the parent process can use it", code="closed"
+            )
 
         finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
 
@@ -159,12 +161,12 @@ class _Thread:
         with self._submitting:
             if self._ending:
                 raise Unavailable("this client is closed", code="closed")
-            # The loop's thread makes the coroutine. If the caller made it, a signal could come before the loop has it.
+            # Create the coroutine on the loop's thread. In this thread, a signal could arrive before it is scheduled.
             self._loop.call_soon_threadsafe(lambda: self._begin(work).add_done_callback(ended))
         return finished
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` on the loop, without waiting. Call it from the loop's thread; it takes no lock."""
+        """Start `work` without waiting. This takes no lock, and must be called from the loop's thread."""
         if not self._ending:
             self._begin(work)
 
@@ -173,7 +175,7 @@ class _Thread:
             return await work()
 
         task = self._loop.create_task(awaited())
-        self._under_way.add(task)  # the loop alone would not keep the task alive
+        self._under_way.add(task)  # the loop keeps only weak references to tasks
         task.add_done_callback(self._under_way.discard)
         return task
 
@@ -182,7 +184,7 @@ class _Thread:
             self._thread.close_dropped(lambda: self.run(self.client.close), self._stop)
 
     def close(self) -> None:
-        """Close the client, and end all its calls."""
+        """Close the client and cancel its pending calls."""
         self._when_dropped.detach()
         try:
             self.run(self.client.close)
@@ -202,7 +204,7 @@ def _result_of(finished: SimpleQueue[asyncio.Task[T]]) -> T:
     """Wait for the task and return its result. Raises `Unavailable` if closing the client cancelled it.
 
     Unlike `Event` and `Future`, `SimpleQueue` is implemented in C, so Ctrl-C cannot leave a lock in the wrong state.
-    The wait ends every `WAKE_S`, because a signal that arrives just before it, or in another thread, does not end it.
+    The timeout is needed because a signal delivered just before the wait, or to another thread, does not interrupt it.
     """
     while True:
         try:
@@ -225,7 +227,7 @@ async def _started(make_client: Callable[[], Client]) -> Client:
 
 
 def _stop_workers(thread: _Thread, workers: set[asyncio.Task[Any]]) -> None:
-    """Stop the workers, and wait until their jobs have ended. Ctrl-C during the wait cuts the jobs off."""
+    """Stop the workers and wait for their jobs to finish. Ctrl-C during the wait interrupts the jobs."""
 
     async def stop(is_urgent: bool) -> None:
         for task in workers:
@@ -242,7 +244,7 @@ def _stop_workers(thread: _Thread, workers: set[asyncio.Task[Any]]) -> None:
 
 
 def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
-    """`functools.wraps`, but `help` shows the examples of `method` as they are written without asyncio."""
+    """Apply `functools.wraps`, and strip `async` and `await` from the docstring's examples."""
 
     def wrap(call: Call) -> Call:
         functools.update_wrapper(call, method)
@@ -253,14 +255,14 @@ def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
 
 
 class _Calls(Protocol[Part_co]):
-    """A class with blocking calls. It has a part of the asyncio client, such as a `Transaction`."""
+    """A blocking wrapper around an asyncio object, such as a `Transaction`."""
 
     def _here(self) -> tuple[_Thread, Part_co]:
-        """Return the part, and the thread on which it lives."""
+        """Return the client thread and the wrapped object."""
 
 
 def _blocking(method: Callable[Concatenate[Part, P], Awaitable[T]]) -> Callable[Concatenate[_Calls[Part], P], T]:
-    """Return a method that blocks until `method` of the asyncio client is done."""
+    """Return a blocking version of an async method."""
 
     @_wraps(method)
     def call(self: _Calls[Part], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -282,7 +284,7 @@ def _iterating(
 
 
 def _told_as(call: Callable[P, T], theirs: str, ours: str) -> Callable[P, T]:
-    """Let `help` show the return type of the blocking call, not that of the wrapped method."""
+    """Make `help` show the wrapper's return type instead of the wrapped method's."""
     signature = inspect.signature(call)
     told = str(signature.return_annotation).replace(theirs, ours)
     call.__signature__ = signature.replace(return_annotation=told)  # type: ignore[attr-defined]
@@ -298,7 +300,7 @@ def _each(thread: _Thread, items: AsyncIterator[Item]) -> Iterator[Item]:
         return await anext(items)
 
     async def closed() -> None:
-        if under_way is not None:  # Ctrl-C has cancelled it, and it may not have ended yet
+        if under_way is not None:  # it may still be unwinding after Ctrl-C
             await asyncio.wait([under_way])
         close = getattr(items, "aclose", None)
         if close is not None:
@@ -315,10 +317,10 @@ def _each(thread: _Thread, items: AsyncIterator[Item]) -> Iterator[Item]:
 
 
 def _leave(thread: _Thread, work: Callable[[], Awaitable[None]]) -> None:
-    """Do the work that ends a block or an iterator. If the client is closed, there is nothing left to end."""
-    if not thread.here or sys.is_finalizing():  # daemon threads stop when the interpreter ends
+    """Run the cleanup for a block or iterator, unless the client is already closed."""
+    if not thread.here or sys.is_finalizing():  # daemon threads do not run during interpreter shutdown
         return
-    if thread.is_current:  # the garbage collector may end a forgotten generator in any thread
+    if thread.is_current:  # the garbage collector may finalise a generator in any thread
         thread.spawn(work)
         return
     try:
@@ -370,7 +372,7 @@ class SyncClient(Traceable):
         self._closed = False
         tell_of_forks(self)
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> SyncClient:
         with self._starting:
@@ -588,11 +590,10 @@ class SyncClient(Traceable):
         """Return the durable queue `name`, whose jobs are values of the type `kind`. See `Client.queue`."""
         return SyncTypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _forked(self) -> object:
-        """Begin anew in a child process. The lock is replaced, because a thread of the parent may have held it. That
-        thread does not exist here, and would never release it."""
+        """Detach the parent's thread, and replace the lock in case another thread held it during the fork."""
         self._starting = threading.Lock()
         running, self._running = self._running, None
         return running
@@ -614,19 +615,19 @@ class SyncClient(Traceable):
 
 
 class _Part(Generic[Part]):
-    """A part of the asyncio client, and the thread on which it lives."""
+    """An asyncio object together with the thread that runs it."""
 
     def __init__(self, thread: _Thread, part: Part) -> None:
         self._thread = thread
         self._part = part
-        self._owner = thread.owner()  # so the client is not dropped before its parts
+        self._owner = thread.owner()  # keeps the client alive
 
     def _here(self) -> tuple[_Thread, Part]:
         return self._thread, self._part
 
 
 class Held(_Part[Any], Generic[T]):
-    """A lease or a lock for a `with` block."""
+    """Adapts a lease or lock for use in a `with` block."""
 
     def __enter__(self) -> T:
         entered: list[T] = []
@@ -641,7 +642,7 @@ class Held(_Part[Any], Generic[T]):
 
         try:
             return self._thread.run(enter)
-        except BaseException:  # after Ctrl-C it may be held already, and nobody would release it
+        except BaseException:  # Ctrl-C may arrive after acquisition, and `__exit__` would not be called
             if self._thread.here:
                 self._thread.submit(leave)
             raise
@@ -671,8 +672,7 @@ class SyncElection(_Part[Election]):
 
 
 class SyncWatch(_Part[Watch]):
-    """A blocking `Watch`: the iterator blocks until something changes. `with` waits until a node serves the watch, and
-    closes it at the end."""
+    """A blocking `Watch`. `with` waits until the watch is established, and closes it on exit."""
 
     revisions = _iterating(Watch.revisions)
 
@@ -756,7 +756,7 @@ class SyncTransaction(_Part[Transaction]):
 
 
 class SyncTypedQueue(Generic[T]):
-    """A blocking `TypedQueue`. Like its client, it can be kept in a module, and works after a fork."""
+    """A blocking `TypedQueue`. Like its client, it can be created at module level and used after a fork."""
 
     def __init__(self, kv: SyncClient, layout: QueueLayout[T]) -> None:
         self._kv = kv
@@ -767,7 +767,7 @@ class SyncTypedQueue(Generic[T]):
         return thread, TypedQueue(thread.client, self._layout)
 
     def put(self, value: T, *, delay_s: float = 0.0) -> str:
-        """Add a job that begins after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
+        """Add a job that is due after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
         thread, queue = self._here()
         return thread.run(lambda: queue.put(value, delay_s=delay_s))
 
@@ -780,7 +780,7 @@ class SyncTypedQueue(Generic[T]):
     cancel = _blocking(TypedQueue.cancel)
 
     def within(self, txn: SyncTransaction) -> SyncQueueInTransaction[T]:
-        """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
+        """Return a view of the queue bound to `txn`: `emails.within(txn).put(Email("ada@example.com"))`."""
         return SyncQueueInTransaction(txn._thread, QueueInTransaction(self._layout, txn._part))
 
     def work(
@@ -899,7 +899,7 @@ class SyncCollection(CollectionParts[T]):
         prev: bool = False,
         timeout: float | None = None,
     ) -> SyncCollectionWatch[T]:
-        """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
+        """Return an iterator over changes to the collection, optionally restricted to `prefix`."""
         below = self._layout.below(prefix)
         watch = self._client.watch(
             prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
@@ -907,9 +907,9 @@ class SyncCollection(CollectionParts[T]):
         return SyncCollectionWatch(watch, self._layout)
 
     def within(self, txn: SyncTransaction) -> SyncTransactionCollection[T]:
-        """Return the collection as a part of the transaction `txn`: `orders.within(txn).put(7, order)`."""
+        """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, SyncTransaction):
-            raise TypeError(f"within needs a transaction of a blocking client, not {type(txn).__name__}")
+            raise TypeError(f"within requires a transaction from a blocking client, not {type(txn).__name__}")
         thread, part = txn._here()
         return SyncTransactionCollection(thread, TransactionCollection(part, self._layout))
 
@@ -955,7 +955,7 @@ class SyncCollectionWatch(Generic[T]):
         return Change(self._layout, next(self._watch))
 
     def revisions(self) -> Iterator[tuple[Change[T], ...]]:
-        """Iterate over the changes as tuples: all changes of one transaction together."""
+        """Iterate over tuples of changes, one per transaction."""
         for events in self._watch.revisions():
             yield tuple([Change(self._layout, event) for event in events])
 
@@ -970,7 +970,7 @@ class SyncCollectionWatch(Generic[T]):
         return self._watch.fingerprint
 
     def close(self) -> None:
-        """Close the watch. May be called twice."""
+        """Close the watch. Safe to call twice."""
         self._watch.close()
 
 
@@ -978,7 +978,7 @@ class DualClient(Client):
     """A `Client` that also works without asyncio: `with` opens it as a `SyncClient`, `async with` as a `Client`."""
 
     _blocking: SyncClient | None = None
-    _place = ""  # the real path of an embedded store
+    _place = ""  # set only for an embedded store
 
     def __enter__(self) -> SyncClient:
         self._blocking = SyncClient(lambda: self, self._place)

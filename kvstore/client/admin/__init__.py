@@ -1,1 +1,1 @@
-"""Operators' calls that ask every member: their statuses (`members.py`), and a comparison of replicas (`verify.py`)."""
+"""Cluster-wide queries for operators: member status (`members.py`) and replica comparison (`verify.py`)."""

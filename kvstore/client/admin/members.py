@@ -1,4 +1,4 @@
-"""Asks single members of a cluster for their status, and checks that the right node responds."""
+"""Health probes and status queries for a cluster and its members."""
 
 from __future__ import annotations
 
@@ -8,27 +8,29 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import KeepSession, Member, NodeStatus
 
-# Any key will do: what counts is that a majority responds.
+# The key is arbitrary, because any linearizable read requires a quorum.
 _PROBED_KEY = b"health"
 
 
 async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
-    """Raise `KvError` unless a majority responds. This needs no right."""
+    """Raise `KvError` unless a majority responds. No permissions are required."""
     try:
         await client.get(_PROBED_KEY, timeout=timeout)
     except Refused as refused:
-        if refused.code != "access_denied":  # this is a response as well
+        if refused.code != "access_denied":  # a denial still counts as a response
             raise
 
 
 async def probe_commit(client: Client) -> None:
-    """Raise `KvError` unless a write commits now. The write only renews the client's session, and needs no right."""
+    """Raise `KvError` unless a write commits. The probe is a session renewal, which requires no permissions."""
     await client._write(KeepSession(), None)
 
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:
-    """Return the leader's status. If the leader cannot be asked, return the status of any node, which may know only an
-    older list of members. Raises `KvError`."""
+    """Return the leader's status, or another node's if the leader is unreachable.
+
+    Another node's member list may be stale. Raises `KvError` if no node responds.
+    """
     status = await client.status()
     with suppress(KvError, ValueError):
         status = await client.status(status.leader_client_address, timeout=leader_timeout)
@@ -38,17 +40,19 @@ async def newest_status(client: Client, *, leader_timeout: float | None = None) 
 async def member_status(
     client: Client, member: Member, *, digest: bool = False, timeout: float | None = None
 ) -> NodeStatus:
-    """Return a member's status. Raises `Refused` (`wrong_node`) if another node responds at the member's address, and
-    any other `KvError` if no node responds."""
+    """Return a member's status.
+
+    Raises `Refused` (`wrong_node`) if a different node responds at its address, and another `KvError` if none does.
+    """
     if not member.client_address:
-        raise Unavailable(f"{member.name} has not told the cluster an address for clients")
+        raise Unavailable(f"{member.name} has not advertised a client address")
     try:
         status = await client.status(member.client_address, digest=digest, timeout=timeout)
-    except ValueError as error:  # earlier versions accepted any text as an address
-        raise Refused(f"{member.name} cannot be asked: {error}") from None
+    except ValueError as error:  # earlier versions did not validate addresses
+        raise Refused(f"cannot query {member.name}: {error}") from None
     if status.name != member.name:
         raise Refused(
-            f"another node, {status.name}, responds at {member.client_address}, the address that the cluster has for "
+            f"another node, {status.name}, responds at {member.client_address}, the registered address of "
             f"{member.name}",
             code="wrong_node",
         )

@@ -20,10 +20,10 @@ Status = Literal["same", "differs", "unreachable", "another node", "no client ad
 
 
 class ReplicaDigest(Struct, frozen=True):
-    """The records of one replica at a revision, compared with those of most others.
+    """A replica's digest at one revision, and whether it differs from the most common one.
 
-    `differs_since` is the first revision at which they differ, among those that are not compacted. It is 0 if that is
-    not known. `error` says why the node could not be asked.
+    `differs_since` is the first uncompacted revision that differs, or 0 if unknown. `error` is set if the node could
+    not be queried.
     """
 
     member: Member
@@ -43,9 +43,11 @@ class ReplicaDigest(Struct, frozen=True):
 
 
 class Verified(Struct, frozen=True):
-    """The result for each member. `undecided` means that the replicas differ, and that no content is held by more
-    replicas than any other. Then nobody can say which of them is damaged, and all that were compared count as
-    different."""
+    """The outcome of `verify` for each member.
+
+    `undecided` means that the replicas differ and the most common contents are tied. The damaged replica cannot be
+    identified in that case, so every compared replica is marked as different.
+    """
 
     revision: int
     replicas: tuple[ReplicaDigest, ...]
@@ -53,12 +55,12 @@ class Verified(Struct, frozen=True):
 
     @property
     def agree(self) -> bool:
-        """True if all members were compared and are the same."""
+        """True if all members were compared and are identical."""
         return all(replica.status == "same" for replica in self.replicas)
 
 
 class _Page(Struct, frozen=True):
-    """The result of one `Digest` request. If two replicas have equal pages in a row, they have equal records there."""
+    """The result of one `Digest` request. Equal pages imply equal records in the range that they cover."""
 
     start: bytes
     last: bytes
@@ -70,10 +72,10 @@ _Pages = tuple[_Page, ...]
 
 
 async def verify(client: Client, progress: Progress = lambda done, all: None) -> Verified:
-    """Compare the records of all replicas at one revision. Each replica reads its own, page by page, beside its other
-    work.
+    """Compare the records of all replicas at one revision.
 
-    If a member cannot be asked, the result says so. Raises `KvError` if no member can be asked for a revision.
+    Each replica hashes its own records page by page while it keeps serving requests. Unreachable members are reported
+    in the result. Raises `KvError` if the current revision cannot be read.
     """
     counted = await client.range(prefix=b"", count_only=True)
     revision = counted.revision
@@ -89,7 +91,7 @@ async def verify(client: Client, progress: Progress = lambda done, all: None) ->
 
     responses = await asyncio.gather(*(_replica(client, member, revision, page_done) for member in asked))
     found = {member.name: response for member, response in zip(asked, responses, strict=True)}
-    # Each content, and how many replicas hold it, the most frequent first.
+    # Distinct contents with their replica counts, most common first.
     held = Counter(pages for pages in found.values() if not isinstance(pages, KvError)).most_common()
     undecided = len(held) > 1 and held[0][1] == held[1][1]
 
@@ -142,14 +144,14 @@ async def _pages(
 async def _differs_since(
     client: Client, own: tuple[Member, _Pages], others: tuple[list[Member], _Pages], revision: int
 ) -> int | KvError:
-    """Return the first revision at which this replica differs from the others, among those that are not compacted.
+    """Bisect for the first uncompacted revision at which `replica` differs from `others`, which are identical.
 
-    It compares only the first page that differs now. All replicas in `others` hold the same records. Returns 0 if none
-    of them responds any more, and the error if this replica does not respond.
+    Only the first differing page is compared. Returns 0 if all of `others` become unreachable, or the error if
+    `replica` does.
     """
     member, good = own[0], list(others[0])
-    # Where records differ, the pages may end at different keys. Then all later pages differ as well, so only the first
-    # pair counts, and the range that both pages cover. At an older revision, that range may take several pages.
+    # A difference can shift the boundaries of all later pages, so use only the first differing pair and the union of
+    # their ranges. At an older revision, that range may span several pages.
     ours, theirs = next(pair for pair in zip(own[1], others[1], strict=False) if pair[0] != pair[1])
     start = ours.start
     end = key_after(max(ours.last, theirs.last)) if ours.last and theirs.last else b""
@@ -174,7 +176,7 @@ async def _differs_since(
         except KvError as error:
             if error.code != "revision_compacted":
                 return error if good else 0
-            later = True  # nothing is known about compacted revisions
+            later = True  # compacted revisions cannot be compared
         if later:
             low = middle + 1
         else:

@@ -1,7 +1,6 @@
-"""Checks of the arguments of a call: numbers, ranges, and durations in seconds.
+"""Argument validation, performed before anything is sent.
 
-An argument of a wrong type raises a `TypeError` that names it. A number out of its bounds (nan also) raises a
-`ValueError`. Both come before anything is sent.
+An argument of the wrong type raises `TypeError`. An out-of-range number, including NaN, raises `ValueError`.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Record, p
 
 Level = Literal["linearizable", "local"]
 
-# No caller waits through a longer outage, and a forgotten call does not live for ever.
+# Longer than any caller would wait, but finite so that an abandoned call is eventually cleaned up.
 TIMEOUT_MAX_S = 3600.0
 
 
@@ -25,10 +24,10 @@ def check_int(name: str, value: object) -> None:
 
 
 def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
-    """Return the range `[start, end)` that the caller means: the given one, that of the prefix, or all keys."""
+    """Return `[start, end)` for explicit bounds or a prefix, defaulting to all keys."""
     if prefix is not None:
         if start or end is not None:
-            raise ValueError("give either a prefix, or start and end, not both")
+            raise ValueError("pass either a prefix, or start and end, not both")
         prefix = key_bytes(prefix, "prefix")
         return prefix, prefix_end(prefix)
     if start is None:
@@ -40,22 +39,22 @@ def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[byte
 
 
 def default_record(key: Key, default: Value | None) -> Record | None:
-    """Return what `get` returns for a missing key: None, or a record with the value `default` and the revision 0."""
+    """Return the result of `get` for a missing key: None, or a record containing `default` at revision 0."""
     return None if default is None else Record(key_bytes(key), value_bytes(default, "default"), 0, 0, 0)
 
 
 def checked_keys(name: str, keys: Iterable[Key | KeyPart], encode: Callable[[Any], bytes] = key_bytes) -> list[bytes]:
-    """Return several keys as bytes. A single key is refused: its letters or parts would silently count as keys."""
+    """Encode several keys. A single key is rejected, because its characters or parts would be mistaken for keys."""
     if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
         raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
     return [encode(key) for key in keys]
 
 
 def deleted_prefix(prefix: Key) -> bytes:
-    """Return a prefix whose keys are to be deleted. An empty one is refused: it often comes from an empty variable."""
+    """Encode a prefix for deletion. An empty prefix is rejected, because it often comes from an unset variable."""
     prefix = key_bytes(prefix, "prefix")
     if not prefix:
-        raise ValueError('an empty prefix would delete every key; if you mean that, pass "" as both start and end')
+        raise ValueError('an empty prefix would delete every key; if this is intended, pass "" as both start and end')
     return prefix
 
 
@@ -71,7 +70,7 @@ def check_callback(name: str, callback: object, *, awaited: bool = False) -> Non
 
 
 def check_callback_result(name: str, result: object, *, awaited: bool = False) -> None:
-    """Like `check_callback`, but after the call, which also detects a function behind a lambda or a decorator."""
+    """Apply the checks of `check_callback` to a result, to catch functions hidden by a lambda or decorator."""
     if inspect.isasyncgen(result) or inspect.isgenerator(result):
         raise TypeError(f"{name} returned a generator, which would never run: remove `yield`")
     if awaited and not inspect.isawaitable(result):
@@ -84,45 +83,45 @@ def check_callback_result(name: str, result: object, *, awaited: bool = False) -
 
 
 def checked_timeout(timeout: float) -> float:
-    """Return the timeout of a call, in seconds, if it is valid."""
+    """Validate and return a timeout in seconds."""
     _check_number("timeout", timeout)
     if not 0 < timeout <= TIMEOUT_MAX_S:
-        raise ValueError(f"a timeout must be above 0 and at most {TIMEOUT_MAX_S:.0f} seconds, not {timeout!r}")
+        raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, not {timeout!r}")
     return timeout
 
 
 def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
-    """Return a lease's time to live in whole milliseconds."""
+    """Validate a lease's TTL and convert it to whole milliseconds."""
     _check_number(name, ttl_s)
     if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
         least_s, most_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
-        raise ValueError(f"a lease must live at least {least_s:g} and at most {most_s:.0f} seconds, not {ttl_s!r}")
+        raise ValueError(f"lease TTL must be at least {least_s:g} and at most {most_s:.0f} seconds, not {ttl_s!r}")
     return round(ttl_s * 1000)
 
 
 def lease_for(ttl: float) -> int:
-    """Return a `lease` for `Put` and `Append` with which the record expires after `ttl` seconds. See `Client.put`.
+    """Return a `lease` for `Put` and `Append` that makes the record expire after `ttl` seconds. See `Client.put`.
 
         await kv.txn(success=[kvstore.Put("code/ada", "1234", lease=kvstore.lease_for(60))])
 
-    Raises `ValueError` if that is less than a second, or more than ten years.
+    Raises `ValueError` if `ttl` is less than a second or more than ten years.
     """
     return -ttl_ms(ttl, "ttl")
 
 
 def lease_of(lease: int, ttl: float | None) -> int:
-    """Return the `lease` of an operation for the arguments `lease` and `ttl` of a call."""
+    """Convert the mutually exclusive `lease` and `ttl` arguments to an operation's `lease` field."""
     if type(lease) is not int:
         check_int("lease", lease)
     if ttl is None:
         return lease
     if lease:
-        raise ValueError("give either ttl or lease, not both")
+        raise ValueError("pass either ttl or lease, not both")
     return lease_for(ttl)
 
 
 def checked_wait(wait_s: float | None) -> float | None:
-    """Return how many seconds to wait, if that is valid. None means: without a limit."""
+    """Validate and return a wait in seconds. None means no limit."""
     if wait_s is None:
         return None
     _check_number("wait_s", wait_s)

@@ -1,6 +1,6 @@
-"""Tells a program that wrote `with` for a block of the asyncio client to write `async with`.
+"""A helpful error for using `with` where `async with` is required.
 
-Python 3.14 does so by itself. Delete this module when no older Python is supported.
+Python 3.14 has this built in. Delete the module once older versions are no longer supported.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 
 class AsyncBlock:
-    """Base of the objects that are used with `async with`."""
+    """Base class for context managers that only support `async with`."""
 
     __slots__ = ()
 
-    if not TYPE_CHECKING:  # without these methods, a type checker reports the mistake
+    if not TYPE_CHECKING:  # hidden so that type checkers still report the mistake
 
         def __enter__(self):
             raise TypeError(f"this {type(self).__name__} belongs to an asyncio client: write `async with`, not `with`")
 
         def __exit__(self, *_):
-            """Python looks for this method before it calls `__enter__`."""
+            """Do nothing. Python requires this method to exist before it calls `__enter__`."""

@@ -1,9 +1,8 @@
-"""Protects a client in a process that was made by a fork.
+"""Fork safety for clients.
 
-The child has a copy of everything that the parent had open. It must not use the copy: two processes would write into
-one connection, and number their writes in one session. It must not destroy it either: a loop that is destroyed removes
-its sockets from the `epoll` object that both processes share, and the parent would wait for ever. So the child keeps
-the copy and does not use it.
+A child process must not use the state that it inherits, or two processes would share one connection and one session. It
+must not destroy that state either: destroying an event loop unregisters its sockets from the shared `epoll` instance,
+which would hang the parent. The child therefore keeps the inherited objects alive but unused.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Protocol
 
 class Forking(Protocol):
     def _forked(self) -> object:
-        """Forget everything that belongs to the parent, and return it. Called in the child."""
+        """Detach and return all state inherited from the parent. Called in the child."""
 
 
 _forking: weakref.WeakSet[Forking] = weakref.WeakSet()
@@ -23,7 +22,7 @@ _of_the_parent: list[object] = []
 
 
 def tell_of_forks(owner: Forking) -> None:
-    """Call `owner._forked()` in each child process that is forked from now on."""
+    """Arrange for `owner._reset_after_fork()` to be called in every future child process."""
     _forking.add(owner)
 
 

@@ -1,1 +1,1 @@
-"""Typed collections. Begin with `collection.py`; `values.py` encodes the values, and `pages.py` has the pagination."""
+"""Typed collections: the API (`collection.py`), value encoding (`values.py`) and pagination (`pages.py`)."""

@@ -3,11 +3,11 @@
     orders = kv.collection("orders", Order)
     await orders.put(7, Order("ada", 2500))  # the key ("orders", 7), the value {"buyer":"ada","total":2500}
 
-A collection only translates keys and values. The client and its transactions do all the work, so the guarantees and the
-errors are theirs. `values.py` has the JSON, and `sync.py` the blocking forms.
+A collection only encodes keys and values. It delegates everything else to the client or transaction, and inherits their
+guarantees and errors. See `values.py` for the JSON encoding, and `sync.py` for the blocking wrappers.
 
-Scans, pages and watches decode a value only when the program asks for it. So a record that does not fit raises its
-error inside the program's loop, and the loop can go on with the next record.
+Scans, pages and watches decode values lazily. A mismatched record therefore raises in the body of the caller's loop,
+which can catch the error and continue.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ ItemKey = KeyPart | tuple[KeyPart, ...]
 
 
 class CollectionCalls(Protocol):
-    """The calls of `Client` that a collection needs."""
+    """The subset of `Client` that a collection uses."""
 
     async def put(
         self, key: Key, value: bytes, *, ttl: float | None, lease: int, timeout: float | None
@@ -87,12 +87,14 @@ class CollectionCalls(Protocol):
 
 
 class Layout(Generic[T]):
-    """Where the records of a collection are, and how its keys and values become bytes."""
+    """A collection's prefix, and the encoding of its keys and values."""
 
     def __init__(self, name: ItemKey, kind: object) -> None:
         self.parts = _parts(name)
         if not self.parts or Position in map(type, self.parts):
-            raise ValueError(f"the name of a collection is text, bytes, an integer or a tuple of these, not {name!r}")
+            raise ValueError(
+                f"the name of a collection must be a string, bytes, an integer or a tuple of these, not {name!r}"
+            )
         self.prefix = key_bytes(self.parts, "name")
         self.values: Values[T] = Values(kind)
 
@@ -116,13 +118,13 @@ class Layout(Generic[T]):
 
     def counter(self, key: ItemKey) -> bytes:
         if self.values.kind is not int:
-            raise TypeError(f"add needs a collection of int, and this is one of {self.values.name}")
+            raise TypeError(f"add requires a collection of int, not of {self.values.name}")
         return self.key(key)
 
     def bounds(
         self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None
     ) -> tuple[bytes, bytes]:
-        """Return the range of the keys that meet all four conditions. It never leaves the collection."""
+        """Return the key range that satisfies all four filters, clamped to the collection."""
         low = self.below(prefix)
         high = prefix_end(low)
         if start is not None:
@@ -164,7 +166,7 @@ class Item(Generic[T]):
 
     @cached_property
     def value(self) -> T:
-        """The value. Raises `RecordMismatch` if the record does not fit the type of the collection."""
+        """The value. Raises `RecordMismatch` if the record does not match the type of the collection."""
         return self._layout.values.decode(self.record)
 
     @property
@@ -177,7 +179,7 @@ class Item(Generic[T]):
 
 
 class Change(Generic[T]):
-    """A change of one record of a collection."""
+    """A change to one record in a collection."""
 
     def __init__(self, layout: Layout[T], event: Event) -> None:
         self._layout = layout
@@ -195,7 +197,7 @@ class Change(Generic[T]):
 
     @cached_property
     def value(self) -> T | None:
-        """The new value, or None if the record was deleted. Raises `RecordMismatch` if it does not fit the type."""
+        """The new value, or None if the record was deleted. Raises `RecordMismatch` if it does not match the type."""
         return self._layout.value(self.event.record)
 
     @cached_property
@@ -219,11 +221,11 @@ class CollectionParts(Generic[T]):
 
     @property
     def prefix(self) -> tuple[KeyPart, ...]:
-        """The prefix of all keys of the collection. Use it for the rights of an access key, or for `delete_prefix`."""
+        """The collection's key prefix, for use in access key permissions or `delete_prefix`."""
         return self._layout.parts
 
     def key(self, key: ItemKey) -> bytes:
-        """Return the whole key in the store, for a `Compare` or for a call of the client."""
+        """Return the full key in the store, for use in a `Compare` or a direct client call."""
         return self._layout.key(key)
 
     def decode(self, record: Record) -> Item[T]:
@@ -241,7 +243,7 @@ class CollectionParts(Generic[T]):
         return present(self.key(key))
 
     def unchanged(self, key: ItemKey, revision: int) -> Compare:
-        """Return a condition that holds if the record was last written at `revision`. 0 means that there is none."""
+        """Return a condition that holds if the record was last written at `revision`, or is absent if that is 0."""
         return unchanged(self.key(key), revision)
 
     def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
@@ -274,7 +276,7 @@ class Collection(CollectionParts[T]):
 
     - A write raises `TypeError` if the value is of the wrong type, and `ValueError` if it would not be read back
       unchanged (JSON cannot represent `nan`, for example). In both cases nothing is sent.
-    - A record that does not fit the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it
+    - A record that does not match the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it
       immediately. An `Item` or a `Change` raises it only when you access `value`, so a loop can continue.
     """
 
@@ -291,7 +293,7 @@ class Collection(CollectionParts[T]):
     async def append(
         self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> ItemKey:
-        """Create a record whose key is `prefix` and a `Position`, and return that key. Keys grow with each commit."""
+        """Create a record keyed by `prefix` and a `Position`, and return its key. Keys increase with each commit."""
         made = await self._client.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease, timeout=timeout)
         return self._layout.item_key(made.key)
 
@@ -308,7 +310,7 @@ class Collection(CollectionParts[T]):
         return (await self._client.add(self._layout.counter(key), delta, min=min, max=max, timeout=timeout)).value
 
     async def delete(self, key: ItemKey, *, timeout: float | None = None) -> bool:
-        """Delete one record. Returns whether there was one."""
+        """Delete one record, and return whether it existed."""
         return (await self._client.delete(self.key(key), timeout=timeout)).deleted > 0
 
     @overload
@@ -362,10 +364,10 @@ class Collection(CollectionParts[T]):
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> AsyncIterator[Item[T]]:
-        """Iterate over the items in the order of their keys, as they were when the scan began.
+        """Iterate in key order over a snapshot of the items.
 
-        The arguments are filters. A key must begin with the parts of `prefix`, be at least `start`, greater than
-        `after`, and less than `end`.
+        The arguments are filters. A key must start with `prefix`, and be at least `start`, greater than `after` and
+        less than `end`.
         """
         low, high = self._layout.bounds(prefix, start, after, end)
         records = self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout)
@@ -381,7 +383,7 @@ class Collection(CollectionParts[T]):
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[Item[T]]:
-        """Return at most `limit` items, in the order of their keys. For the next page, pass this one's `cursor`."""
+        """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page."""
         below = self._layout.below(prefix)
         page = await self._client.page(prefix=below, limit=limit, cursor=cursor, reverse=reverse, timeout=timeout)
         return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
@@ -395,7 +397,7 @@ class Collection(CollectionParts[T]):
         prev: bool = False,
         timeout: float | None = None,
     ) -> CollectionWatch[T]:
-        """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
+        """Return an iterator over changes to the collection, optionally restricted to `prefix`."""
         below = self._layout.below(prefix)
         watch = self._client.watch(
             prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
@@ -403,9 +405,9 @@ class Collection(CollectionParts[T]):
         return CollectionWatch(watch, self._layout)
 
     def within(self, txn: Transaction) -> TransactionCollection[T]:
-        """Return the collection as a part of the transaction `txn`: `orders.within(txn).put(7, order)`."""
+        """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, Transaction):
-            raise TypeError(f"within needs a transaction of an asyncio client, not {type(txn).__name__}")
+            raise TypeError(f"within requires a transaction from an asyncio client, not {type(txn).__name__}")
         return TransactionCollection(txn, self._layout)
 
 
@@ -445,7 +447,7 @@ class TransactionCollection(Generic[T]):
         return [Item(self._layout, record) for record in found.records]
 
     def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` at the commit.
+        """Set `key` to `value` on commit.
 
         Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
         """
@@ -455,17 +457,17 @@ class TransactionCollection(Generic[T]):
         self._txn.put(whole, encoded, ttl=ttl, lease=lease)
 
     def append(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> None:
-        """Create a record at the commit, whose key is `prefix` and a `Position`. See `Transaction.append`."""
+        """Create a record on commit, keyed by `prefix` and a `Position`. See `Transaction.append`."""
         self._txn.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease)
 
     def add(
         self: TransactionCollection[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> None:
-        """Add `delta` to a number in a collection of `int` at the commit. See `Transaction.add`."""
+        """Add `delta` to a number in a collection of `int` on commit. See `Transaction.add`."""
         self._txn.add(self._layout.counter(key), delta, min=min, max=max)
 
     def delete(self, key: ItemKey) -> None:
-        """Delete one record at the commit. A missing key is ignored."""
+        """Delete one record on commit. A missing key is ignored."""
         self._txn.delete(self._layout.key(key))
 
 
@@ -490,7 +492,7 @@ class CollectionWatch(AsyncBlock, Generic[T]):
         return Change(self._layout, await anext(self._watch))
 
     async def revisions(self) -> AsyncIterator[tuple[Change[T], ...]]:
-        """Iterate over the changes as tuples: all changes of one transaction together."""
+        """Iterate over tuples of changes, one per transaction."""
         async for events in self._watch.revisions():
             yield tuple([Change(self._layout, event) for event in events])
 
@@ -505,5 +507,5 @@ class CollectionWatch(AsyncBlock, Generic[T]):
         return self._watch.fingerprint
 
     async def close(self) -> None:
-        """Close the watch. May be called twice."""
+        """Close the watch. Safe to call twice."""
         await self._watch.close()

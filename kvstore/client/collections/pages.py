@@ -1,8 +1,8 @@
-"""Pages of a prefix, and the cursor that leads from one page to the next.
+"""Cursor-based pagination within a prefix.
 
-A cursor is URL-safe base64 of a checksum and of the last key of a page, without the prefix. The prefix always comes
-from the program, and is put in front again. So whatever a stranger sends as a cursor, the page is inside the prefix,
-and no secret is needed. The checksum only finds mistakes: a cursor that was cut, or that belongs to another listing.
+A cursor is the URL-safe base64 encoding of a checksum and the page's last key, without the prefix. The application
+always supplies the prefix, so even a forged cursor cannot escape it, and no signature is needed. The checksum only
+detects mistakes, such as a truncated cursor or one from a different listing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Struct
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import key_after, prefix_end
 
-PAGE_RECORDS = 100  # as many as a person looks through
+PAGE_RECORDS = 100  # about as many as a user will browse
 
 _Item = TypeVar("_Item")
 _CHECKSUM_BYTES = 4
@@ -31,13 +31,13 @@ class Page(Struct, Generic[_Item], frozen=True):
 
 
 def cursor_after(prefix: bytes, last: bytes, reverse: bool) -> str:
-    """Return the cursor for the page after the one whose last key is `last`."""
+    """Return the cursor for the page that follows `last_key`."""
     checksum = zlib.crc32(b"%d %d %b" % (reverse, len(prefix), last)).to_bytes(_CHECKSUM_BYTES)
     return base64.urlsafe_b64encode(checksum + last[len(prefix) :]).decode().rstrip("=")
 
 
 def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes, bytes]:
-    """Return the part of the prefix's range that is left at this cursor. Raises `TypeError` or `ValueError`."""
+    """Return the key range that remains after `cursor`. Raises `TypeError` or `ValueError` if it is invalid."""
     if cursor is not None and not isinstance(cursor, str):
         raise TypeError(f"cursor must be str or None, not {type(cursor).__name__}")
     if not cursor:
@@ -48,5 +48,5 @@ def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes
         last = b""
     bound = last if reverse else key_after(last)  # as a bound, b"" would mean all keys
     if not last or not bound or len(last) > KEY_BYTES_MAX or cursor != cursor_after(prefix, last, reverse):
-        raise ValueError("this cursor does not come from a page of this prefix and order: begin without a cursor")
+        raise ValueError("invalid cursor for this prefix and order: start again without a cursor")
     return (prefix, bound) if reverse else (bound, prefix_end(prefix))

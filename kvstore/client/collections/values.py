@@ -1,10 +1,10 @@
-"""The values of a collection: Python objects of one type, stored as JSON.
+"""JSON encoding for the values of a collection.
 
-msgspec checks types only when it decodes, and writes `nan` as `null`. So each value is decoded again before it is sent,
-and compared with the original. A value that passes comes back from every later read as it was written.
+msgspec validates types only when decoding, and encodes `nan` as `null`. Each value is therefore round-tripped and
+compared with the original before it is sent, which guarantees that reads return what was written.
 
-Pydantic models go through msgspec's hooks, at any depth. They are recognised by their methods, so Pydantic is never
-imported here.
+Pydantic models are supported at any depth through msgspec's hooks. They are detected by duck typing, so Pydantic is
+never imported.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.protocol.model import Record
 
 T = TypeVar("T")
 
-# An error of msgspec may quote a value, which may have a megabyte. The path to the field is at its end.
+# msgspec errors may quote a megabyte-sized value. They are truncated in the middle, because the field path comes last.
 _REASON_CHARACTERS_MAX = 300
 _PLAIN = msgspec.json.Decoder()
 
@@ -38,7 +38,7 @@ def _is_model(kind: object) -> bool:
 def _dump_model(value: Any) -> msgspec.Raw:
     if not _is_model(type(value)):
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-    # A field of the wrong type is reported when the value is read back, so Pydantic need not warn about it.
+    # Pydantic's warnings are redundant, because the round trip reports mistyped fields.
     return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True, warnings=False).encode())
 
 
@@ -55,8 +55,10 @@ def _load_model(kind: Any, plain: object) -> object:
 
 
 def _check_defaults(kind: object) -> None:
-    """Raise `TypeError` if a dataclass in `kind` uses `pydantic.Field`. msgspec decodes dataclasses itself, and would
-    return the `Field` object as the value of a field that a record lacks."""
+    """Raise `TypeError` if a dataclass in `kind` uses `pydantic.Field`.
+
+    msgspec decodes dataclasses itself, and would use the `Field` object as the value of a missing field.
+    """
     if (pydantic_fields := sys.modules.get("pydantic.fields")) is None:
         return
     pending: list[object] = [msgspec.inspect.type_info(kind)]
@@ -68,7 +70,7 @@ def _check_defaults(kind: object) -> None:
         if isinstance(part, tuple):
             pending += part
         elif isinstance(part, (msgspec.inspect.Type, msgspec.inspect.Field)) and id(part) not in seen:
-            seen.add(id(part))  # a type may contain itself
+            seen.add(id(part))  # types may be recursive
             pending += msgspec.structs.astuple(part)
 
 
@@ -79,16 +81,16 @@ class Values(Generic[T]):
     """Encodes and decodes the values of one type."""
 
     def __init__(self, kind: Any) -> None:
-        """Raises `TypeError` if msgspec cannot use `kind` as a type."""
+        """Create a codec, or raise `TypeError` if msgspec does not support `kind`."""
         self.kind = kind
         self.name = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind, dec_hook=_load_model)
         _check_defaults(kind)
 
     def encode(self, key: bytes, value: T) -> bytes:
-        """Return `value` as JSON. `key` is for the message of an error.
+        """Encode `value` as JSON. `key` is only used in error messages.
 
-        Raises `TypeError` if the value has another type, and `ValueError` if a read would return another value.
+        Raises `TypeError` if the value has the wrong type, and `ValueError` if it does not survive a round trip.
         """
         try:
             encoded = _encode(value)
@@ -96,7 +98,8 @@ class Values(Generic[T]):
         except TypeError as error:
             raise TypeError(self._refusal(key, error)) from None
         except msgspec.ValidationError as error:
-            # msgspec complains of the `null` that it wrote for a `nan`. Only such a number differs from itself.
+            # The cause may be a non-finite float, which was encoded as `null`. Comparing the value with itself finds
+            # those.
             if (difference := _difference(value, value)) is None:
                 raise TypeError(self._refusal(key, error)) from None
         except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError) as error:
@@ -104,7 +107,7 @@ class Values(Generic[T]):
         if difference is not None:
             path, given, read = difference
             if _is_not_finite(given):
-                raise ValueError(self._refusal(key, f"`${path}` is {given}, and JSON has no such number"))
+                raise ValueError(self._refusal(key, f"`${path}` is {given}, which JSON cannot represent"))
             reason = f"`${path}` is {reprlib.repr(given)}, and would be read back as {reprlib.repr(read)}"
             raise (ValueError if type(given) is type(read) else TypeError)(self._refusal(key, reason))
         return encoded
@@ -113,17 +116,17 @@ class Values(Generic[T]):
         """Return the value of a record. Raises `RecordMismatch`."""
         try:
             return self._decoder.decode(record.value)
-        except Exception as error:  # msgspec has several kinds, and a `__post_init__` may raise any
+        except Exception as error:  # a `__post_init__` may raise anything
             raise RecordMismatch(
-                f"the record {show_key(record.key)} does not fit the type {self.name}: {_short(error)}; "
-                "write it anew, delete it, or change the type",
+                f"the record {show_key(record.key)} does not match the type {self.name}: {_short(error)}; overwrite "
+                "it, delete it, or change the type",
                 key=record.key,
             ) from error
 
     def check_all_fields_known(self, record: Record) -> None:
-        """Raise `RecordMismatch` if a read hides a field of the record, so that writing the value back would lose it.
+        """Raise `RecordMismatch` if decoding the record and writing it back would drop a field.
 
-        A field that is `null` holds nothing. A record that does not fit at all hides nothing, because its read raises.
+        Null fields are ignored, as are records that cannot be decoded at all, because reading those already raises.
         """
         try:
             again = _encode(self.decode(record))
@@ -146,13 +149,13 @@ def _short(reason: object) -> str:
 
 
 def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
-    """Return the path to the first part that differs, and both forms of that part. Return None if there is none.
+    """Return the path of the first difference and both values at that path, or None.
 
-    `==` is not enough: a class may compare only some of its fields, or none. A tuple may come back as a list.
+    `==` is not enough, because a class may compare only some of its fields, and a tuple may be decoded as a list.
     """
     kind = type(given)
     parts: Iterable[tuple[object, Any, Any]]
-    if kind is str or kind is int:  # most parts
+    if kind is str or kind is int:  # fast path
         return None if given == read else ("", given, read)
     if isinstance(given, (list, tuple)) and isinstance(read, (list, tuple)) and len(given) == len(read):
         step, parts = "[{!r}]", zip(range(len(given)), given, read, strict=True)
@@ -167,7 +170,7 @@ def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
             return "", given, read
         step, parts = ".{}", ((name, part, read_fields[name]) for name, part in fields.items())
     elif isinstance(given, datetime) and isinstance(read, datetime) and given.isoformat() == read.isoformat():
-        return None  # in the hour that a time zone has twice, a time is never equal to one of another zone
+        return None  # an ambiguous local time (DST fold) never compares equal across time zones
     else:
         return None if given == read and not _is_not_finite(given) else ("", given, read)
     for name, given_part, read_part in parts:
@@ -177,7 +180,7 @@ def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
 
 
 def _lost(stored: object, again: object) -> str:
-    """Return the path to the first field that is filled in `stored` and missing in `again`, or an empty text."""
+    """Return the path of the first non-null field in `stored` that `reencoded` lacks, or an empty string."""
     if isinstance(stored, dict) and isinstance(again, dict):
         for name, part in stored.items():
             if name not in again and part is not None:

@@ -1,16 +1,16 @@
 """Leases that the client keeps alive while a block runs: `async with kv.lease(10) as lease: ...`.
 
-The promise: for `valid_for_s` seconds from now, the lease exists, and so do the records under it. After that, it may
-expire at any moment. The time is counted on this process's monotonic clock, from the moment when the last successful
-keep-alive was *sent*. 2 % are taken off, because clocks differ.
+The lease and its records are guaranteed to exist for another `valid_for_s` seconds, and may expire at any time after
+that. Validity is measured on the local monotonic clock from when the last successful keep-alive was *sent*, minus 2 %
+for clock drift.
 
-During an outage, the client retries the keep-alive as long as the lease surely exists. The lease is lost if the store
-says so, or if no keep-alive succeeded within its whole time to live.
+During an outage, keep-alives are retried for as long as the lease is valid. The lease is lost when the store rejects
+one, or when none succeeds within the TTL.
 
-Two things are not promised. A process that was paused (a long garbage collection, a stopped container) notices a loss
-only afterwards. And a lease that somebody else revokes is gone at once, while `valid_for_s` counts on until the next
-keep-alive is refused, which takes at most a third of the time to live. If an action must not happen twice, send the
-lease's id to the other system, and let that system refuse older ids.
+There are two caveats. A paused process (a long garbage collection, a stopped container) notices the loss only when it
+resumes. A lease revoked by another client disappears immediately, but `valid_for_s` reflects that only at the next
+keep-alive, up to a third of the TTL later. If an external action must not happen twice, use the lease id as a fencing
+token.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 from kvstore.system.cancellation import clean_up
 
-# The store counts a lease in log time. That may be faster than the clock here by this factor: it runs at most 1 %
-# faster than the leader's clock (`server/writes/log_clock.py`). In addition, the leader's clock may be 0.5 % fast, and
-# the clock here 0.5 % slow. (Real clocks differ by 0.01 %.)
+# How much faster log time, which expires leases, may run than the local clock. It runs up to 1 % faster than the
+# leader's clock (`server/writes/log_clock.py`), which may be 0.5 % fast while ours is 0.5 % slow. Real drift is about
+# 0.01 %.
 LOG_TIME_RATE = 1.021
-# Keep-alives in one time to live. The last of them still has a third of it.
+# With three renewals per TTL, one can be missed with a third of the TTL to spare.
 KEEPS_PER_TTL = 3
-# After an error, the next attempt comes after a tenth of the time between two keep-alives.
+# A failed keep-alive is retried after a tenth of the renewal interval.
 RETRIES_PER_KEEP = 10
 
 _BLOCKED = (
-    "the event loop stood still for %.0f s, so lease %d was not renewed and may have expired; run blocking code with "
+    "the event loop was blocked for %.0f s, so lease %d was not renewed and may have expired; run blocking code with "
     "`await asyncio.to_thread(...)`"
 )
 _log = logging.getLogger("kvstore")
 
 
 class LeaseCalls(Protocol):
-    """The calls of the client that a lease uses."""
+    """The subset of `Client` that a lease uses."""
 
     async def grant_lease(self, ttl_s: float, *, lease: int = 0, timeout: float | None = None) -> LeaseResult: ...
     async def keep_lease(self, lease: int, *, timeout: float | None = None) -> LeaseResult: ...
@@ -56,7 +56,7 @@ class Lease(AsyncBlock):
     """A lease that is renewed while a block runs, returned by `Client.lease`. Attach records with `lease=lease.id`."""
 
     def __init__(self, calls: LeaseCalls, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
-        ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
+        ttl_ms(ttl_s)  # validates the TTL
         if on_lost is not None:
             check_callback("on_lost", on_lost)
         self._calls = calls
@@ -70,9 +70,9 @@ class Lease(AsyncBlock):
 
     @property
     def id(self) -> int:
-        """The id, for `lease=`. Raises `RuntimeError` before the block: `lease=0` would make a record permanent."""
+        """The id to pass as `lease=`. Raises `RuntimeError` until granted, because 0 would make a record permanent."""
         if not self._id:
-            raise RuntimeError("this lease is not granted yet: write `async with kv.lease(...) as lease`")
+            raise RuntimeError("this lease has not been granted yet: use `async with kv.lease(...) as lease`")
         return self._id
 
     @property
@@ -89,12 +89,12 @@ class Lease(AsyncBlock):
 
     @property
     def lost(self) -> bool:
-        """True if the lease has expired or was revoked, or if no keep-alive succeeded within its whole time to live."""
+        """True if the lease has expired or was revoked, or if no keep-alive succeeded within its TTL."""
         return self.valid_for_s == 0.0
 
     async def __aenter__(self) -> Lease:
         if self._task is not None and not self._task.done():
-            raise RuntimeError("this lease is in use already; make another one")
+            raise RuntimeError("this lease is already in use; create a new one")
         self._loop = asyncio.get_running_loop()
         granted = await self._sent(self._calls.grant_lease(self._ttl_s))
         self._id = granted.lease
@@ -123,16 +123,18 @@ class Lease(AsyncBlock):
                     raise
 
     def _drop(self) -> None:
-        """Stop keeping the lease alive, so that it expires. This is for a coroutine that is closed in its
-        middle, as the garbage collector may do: nothing can be awaited there."""
+        """Stop renewing the lease and let it expire.
+
+        This is for coroutines closed by the garbage collector, which cannot await a revocation.
+        """
         assert self._loop is not None
         assert self._task is not None
         self._valid_until = 0.0
-        with contextlib.suppress(RuntimeError):  # the loop has closed, and its tasks with it
+        with contextlib.suppress(RuntimeError):  # the loop is already closed
             self._loop.call_soon_threadsafe(self._task.cancel)
 
     async def _adopt(self, lease: int) -> LeaseResult:
-        """Begin to keep an existing lease alive."""
+        """Take over an existing lease and renew it once."""
         self._loop = asyncio.get_running_loop()
         self._id = lease
         kept = await self._sent(self._calls.keep_lease(lease))
@@ -150,8 +152,7 @@ class Lease(AsyncBlock):
     async def _again(self) -> LeaseResult:
         """Wait until the next keep-alive is due, and retry it until it succeeds.
 
-        Raises the error by which the lease was lost: `Refused` from the store, or `Unavailable` (`timeout`) if no
-        keep-alive succeeded within its whole time to live.
+        Raises `Refused` if the store rejects it, or `Unavailable` (`timeout`) if no attempt succeeds within the TTL.
         """
         assert self._loop is not None
         every_s = self._ttl_s / KEEPS_PER_TTL
@@ -166,15 +167,15 @@ class Lease(AsyncBlock):
             try:
                 return await self._sent(self._calls.keep_lease(self.id, timeout=timeout_s))
             except Refused:
-                self._valid_until = 0.0  # it was revoked, or has expired
+                self._valid_until = 0.0  # revoked or expired
                 raise
             except KvError as error:
-                last = f" (last error: {error})"  # the lease is lost only when its time is over
-        silence = f"no keep-alive of lease {self.id} succeeded within its whole time to live, {self._ttl_s:g} s"
+                last = f" (last error: {error})"  # keep retrying until the TTL runs out
+        silence = f"no keep-alive for lease {self.id} succeeded within its TTL of {self._ttl_s:g} s"
         raise Unavailable(f"{silence}, so it may have expired{last}", code="timeout")
 
     def _name_blocking_code(self, due: float) -> None:
-        """Log a warning if the lease may have expired because this was called much later than `due`."""
+        """Log a warning if the lease was lost while the event loop was blocked well past `due`."""
         assert self._loop is not None
         late_s = self._loop.time() - due
         if self.lost and late_s > self._ttl_s / KEEPS_PER_TTL:
@@ -189,10 +190,10 @@ class Lease(AsyncBlock):
 
 
 async def keep_alive(calls: LeaseCalls, lease: int) -> AsyncIterator[LeaseResult]:
-    """Keep an existing lease alive as long as the caller iterates. Yields each response, the first one at once.
+    """Keep an existing lease alive while the caller iterates, yielding each response.
 
-    Raises the error of the first keep-alive if that fails. Later it raises the error by which the lease was lost:
-    `Refused` from the store, or `Unavailable` (`timeout`) if no keep-alive succeeded within its whole time to live.
+    The first keep-alive is sent immediately, and any error from it is raised. After that, this raises only when the
+    lease is lost: `Refused` from the store, or `Unavailable` (`timeout`) if no keep-alive succeeds within the TTL.
     """
     kept = Lease(calls, LEASE_TTL_MS_MIN / 1000, None)
     yield await kept._adopt(lease)

@@ -3,30 +3,27 @@
     async with kv.lock("reports") as lock:
         await kv.txn(compare=[lock.held], success=[...])
 
-Each client that wants the lock writes a key of its own under the lock's name, under a lease that it keeps alive. The
-client whose key was created first holds the lock. Every other client waits until the key right before its own is
-deleted. So a release wakes one waiter, not all. A waiter knows the last few keys before its own. If all of
-those are gone, it waits for the holder. It reads only a few keys, however many clients wait. But the store scans all
-keys of the lock for that, of which there may be `SCANNED_MAX`.
+Each contender writes its own leased key under the lock's prefix, and the oldest key holds the lock. A waiter watches
+only its immediate predecessor, which avoids a thundering herd on release. It tracks a few predecessors, and falls back
+to watching the holder once they are all gone. Responses stay small however many clients wait, but the store scans all
+of the lock's keys, which limits them to `SCANNED_MAX`.
 
-The promises of a lock, and their limits:
+Guarantees and limitations:
 
-- While `lock.valid_for_s` is above 0, nobody else holds the lock. This process's clock counts that time, as for a lease
-  (`lease.py`). There is one exception: somebody may break the lock from outside. If the holder's key is deleted (an
-  ordinary key, which `delete("", "")` also deletes), the next client gets the lock. The old holder notices when it
-  next uses `lock.held`. If the holder's lease is revoked, it notices within a third of the time to live.
-- A holder that is paused, cut off or slow may lose the lock without knowing it. That is so with every lock that expires
-  when its holder dies. So the lock alone does not prevent late writes. The next two do.
-- `lock.held`, a condition for transactions in this store. They take effect only if the lock is still held at that
-  moment. This is exact, and needs no clock.
-- `lock.token`, a number that grows with each holder. Send it to other systems, and let them refuse a token below the
-  greatest that they have seen. It is the create revision of the holder's key.
-- It is fair: first come, first served, in the order in which the store received the requests.
+- While `lock.valid_for_s` is positive (see `lease.py`), no other client holds the lock, unless it is broken externally.
+  The holder's key is an ordinary record, and deleting it, even with `delete("", "")`, passes the lock on. The old
+  holder finds out when it next uses `lock.held`. It notices a revoked lease within a third of the TTL.
+- As with any expiring lock, a paused, partitioned or slow holder may lose it without noticing. Use `lock.held` or
+  `lock.token` to prevent late writes.
+- `lock.held` is a transaction condition that is true only if the lock is still held at commit. It does not depend on
+  clocks.
+- `lock.token`, the create revision of the holder's key, increases with each holder. External systems should reject any
+  token lower than the highest they have seen.
+- The lock is granted in the order in which the store received the requests.
 
-If no majority responds, a holder keeps the lock as long as its lease surely exists. A waiter also keeps its place for
-that long, but not longer than its own `wait_s`. After that, the error is `lock_lost` or `lock_held`, and says why the
-store did not respond. A client that has no place in line yet gets an ordinary error within the client's timeout, and
-holds nothing. If its lease was granted all the same, the lease expires.
+Without a quorum, the holder keeps the lock and waiters keep their positions for as long as their leases are valid. A
+waiter then fails with `lock_lost`, or with `lock_held` if `wait_s` elapses first. A client that has not joined the
+queue yet gets an ordinary error within its timeout, and any lease that it was granted expires.
 """
 
 from __future__ import annotations
@@ -60,20 +57,19 @@ from kvstore.protocol.model import (
 
 _T = TypeVar("_T")
 
-# Long enough for an election in which one keep-alive is lost. If a holder dies, the others wait this long.
+# Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
-# The prefix of the keys of all locks and elections.
+# Shared by locks and elections.
 LOCKS = b"_lock/"
-# How many of the keys before its own a waiter knows. If waiters give up one by one, it still knows the next one.
+# A waiter tracks several predecessors, so that it knows which to watch next when one gives up.
 _KNOWN_BEFORE = 8
-# The wait before a read that got no response is retried.
 _AGAIN_S = 0.5
 
 _log = logging.getLogger("kvstore")
 
 
 class LockCalls(LeaseCalls, Protocol):
-    """The calls of the client that a lock uses."""
+    """The subset of `Client` that a lock uses."""
 
     async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
     async def range(
@@ -85,11 +81,10 @@ class LockCalls(LeaseCalls, Protocol):
 
 
 def lock_prefix(name: Key) -> bytes:
-    """Return the prefix of the keys of all clients that hold or want the lock. Raises `ValueError` for an invalid
-    name."""
+    """Return the key prefix for a lock's holder and waiters. Raises `ValueError` if the name is invalid."""
     text = key_bytes(name, "name")
     if text and isinstance(name, tuple):
-        text = show_key(text).encode()  # the bytes of a tuple have NULs
+        text = show_key(text).encode()  # encoded tuples contain NULs
     if not text or b"\x00" in text:
         raise ValueError("a lock's name must not be empty, and must not contain a NUL")
     return LOCKS + text + b"\x00"  # the NUL separates the lock "a" from the lock "ab"
@@ -111,7 +106,7 @@ class Lock(AsyncBlock):
         self._name = name
         self._prefix = lock_prefix(name)
         self._value = value_bytes(value)
-        ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
+        ttl_ms(ttl_s)  # validates the TTL
         self._ttl_s = ttl_s
         self._wait_s = checked_wait(wait_s)
         if on_lost is not None:
@@ -148,7 +143,7 @@ class Lock(AsyncBlock):
 
     async def __aenter__(self) -> Lock:
         if self._lease is not None:
-            raise RuntimeError("this lock is in use already; make another one")
+            raise RuntimeError("this lock is already in use; create a new one")
         self._lease = Lease(self._client, self._ttl_s, self._lost)
         try:
             await self._lease.__aenter__()
@@ -170,8 +165,7 @@ class Lock(AsyncBlock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release the lock, so that the next client gets it at once. If the store cannot be reached, it ends with its
-        lease."""
+        """Release the lock. If the store is unreachable, the lock expires with its lease."""
         lease, self._lease = self._lease, None
         self.token = 0
         assert lease is not None
@@ -185,7 +179,9 @@ class Lock(AsyncBlock):
         if self.token and self._on_lost is not None:
             self._on_lost()
         elif self.token:
-            _log.warning("lock %r is lost while its block still runs; another client may hold it now", self._name)
+            _log.warning(
+                "lock %r was lost while its block was still running; another client may now hold it", self._name
+            )
 
     async def _acquire(self, lease: Lease) -> None:
         kv, patience = self._client, _Patience(lease, self._wait_s)
@@ -202,8 +198,7 @@ class Lock(AsyncBlock):
         self.token = place
 
     def _queue(self, limit: int, *, newest_first: bool = False) -> Range:
-        """Return a request for the first (or last) keys of the clients that hold or want the lock, in the order in
-        which they came."""
+        """Build a request for the keys of the holder and the waiters, sorted by arrival."""
         return Range(
             self._prefix,
             prefix_end(self._prefix),
@@ -214,9 +209,9 @@ class Lock(AsyncBlock):
         )
 
     async def _look(self, known: list[bytes], place: int, patience: _Patience) -> tuple[list[bytes], int]:
-        """Return which of the `known` keys before this one still exist, the nearest first, and at which revision.
+        """Return the `predecessors` that still exist, nearest first, and the revision of the read.
 
-        If none of them exists, return the holder's key. If this client is the holder, return nothing. Raises
+        If none remain, the list contains the holder's key, or is empty if this client is the holder. Raises
         `Unavailable` (`lock_lost`, `lock_held`).
         """
         looks = [Range(self.key), self._queue(1), *(Range(key, keys_only=True) for key in known)]
@@ -231,20 +226,21 @@ class Lock(AsyncBlock):
 
 
 class _Patience:
-    """Limits a wait: it ends when the waiter's lease is not sure any more, or when `wait_s` is over. Until then, reads
-    that get no response are retried."""
+    """Retries reads and waits for changes until `wait_s` elapses or the lease is lost.
+
+    Its methods then raise `Unavailable`, with the code `lock_held` or `lock_lost` respectively. Election observers have
+    neither limit.
+    """
 
     def __init__(self, lease: Lease | None = None, wait_s: float | None = None) -> None:
-        """`lease` is None for an observer, who has none. `wait_s` None means: without a limit."""
         self._loop = asyncio.get_running_loop()
         self._lease = lease
         self._wait_s = wait_s
         self._until = math.inf if wait_s is None else self._loop.time() + wait_s
-        self._trouble = ""  # why the store did not respond to the last read; empty if it did
+        self._trouble = ""  # empty unless the last read failed
 
     async def read(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
-        """Return the response to `ask(timeout_s)`, which must be a read. Raises `Unavailable` (`lock_lost`,
-        `lock_held`)."""
+        """Return the result of `send_read(timeout_s)`, retrying while the store is unavailable."""
         while True:
             left_s = self._left_s()
             try:
@@ -252,15 +248,14 @@ class _Patience:
             except Unavailable as error:
                 if error.code == "closed":
                     raise
-                self._trouble = f" (the store does not respond: {error})"
+                self._trouble = f" (the store is unavailable: {error})"
                 await asyncio.sleep(_AGAIN_S)
             else:
                 self._trouble = ""
                 return response
 
     async def change(self, watch: Watch) -> None:
-        """Wait until a watch shows a change, and close it. This may return early, because the caller then reads anyway.
-        Raises `Unavailable` (`lock_lost`, `lock_held`)."""
+        """Wait for an event, then close the watch. May return spuriously, so the caller must read again."""
         try:
             while True:
                 left_s = self._left_s()
@@ -269,10 +264,9 @@ class _Patience:
                         await anext(watch)
                     return
                 except TimeoutError:
-                    continue  # a keep-alive may have given the lease more time
+                    continue  # a keep-alive may have extended the lease
                 except KvError as error:
-                    # No node serves the watch now, or the revisions that it needs were compacted. The caller then
-                    # reads. Other errors are real.
+                    # The caller's next read recovers from a watch that timed out or fell behind compaction.
                     if error.code not in ("timeout", "revision_compacted"):
                         raise
                     return
@@ -280,10 +274,12 @@ class _Patience:
             await watch.close()
 
     def _left_s(self) -> float:
-        """Return how many seconds the next call may take."""
+        """Return the timeout for the next call."""
         left_s = self._until - self._loop.time()
         if left_s <= 0.0:
-            message = f"another client holds this lock or is next; gave up after {self._wait_s:g} s{self._trouble}"
+            message = (
+                f"another client holds this lock or is next in line; gave up after {self._wait_s:g} s{self._trouble}"
+            )
             raise Unavailable(message, code="lock_held")
         if self._lease is not None:
             left_s = min(left_s, self._lease.valid_for_s)
@@ -293,7 +289,7 @@ class _Patience:
 
 
 def _lost_in_line(trouble: str = "") -> Unavailable:
-    return Unavailable(f"the lease of this client expired while it waited for the lock{trouble}", code="lock_lost")
+    return Unavailable(f"this client's lease expired while it was waiting for the lock{trouble}", code="lock_lost")
 
 
 class Election:
@@ -322,12 +318,11 @@ class Election:
         return Lock(self._client, self._name, value, ttl_s, wait_s, on_lost)
 
     async def leader(self, *, timeout: float | None = None) -> Record | None:
-        """Return the record of the current leader, or `None`. Its `value` is the one that the leader passed to
-        `campaign`."""
+        """Return the current leader's record, containing the value passed to `campaign`, or `None`."""
         return _first(await self._look(timeout))
 
     async def observe(self) -> AsyncIterator[Record | None]:
-        """Iterate over the leaders: the current one, and each new one. `None` means that nobody leads.
+        """Yield the current leader, then each new one. `None` means that there is no leader.
 
         Leaders are reported in order, but a short-lived one may be skipped. The iterator waits while the cluster lacks
         a quorum, so the last leader that it reported may be out of date.
@@ -351,4 +346,4 @@ def _first(found: RangeResult) -> Record | None:
     return found.records[0] if found.records else None
 
 
-__all__ = ["LOCKS", "LOCK_TTL_S", "Election", "Lock", "lock_prefix"]
+__all__ = ["LOCKS_PREFIX", "LOCK_TTL_S", "Election", "Lock", "lock_prefix"]

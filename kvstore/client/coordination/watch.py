@@ -1,17 +1,16 @@
-"""Watches: every change of a key or range, once and in order, no matter which node it comes from.
+"""Watches: ordered, exactly-once delivery of changes, across node failures.
 
-A user iterates over a `Watch`. Its `Stream` keeps the connection. The stream knows one number: the next revision that
-it needs. If its node stops, falls silent or has no leader, the stream asks another node to go on from that revision. So
-nothing is missed and nothing comes twice. The changes of a revision are passed on when all of them have arrived. A
-revision that was interrupted is asked for again. The stream also shows the last fingerprint that it has got, so it
-never continues in another history.
+`Watch` is the public iterator, and `Stream` manages its subscription. The stream tracks the next revision that it
+needs, and resumes from there on another node if its node stops, goes silent or loses its leader. A revision is
+delivered only once it is complete, and requested again if it was interrupted. When resuming, the stream sends its
+latest fingerprint, so it can never continue in a different history.
 
-The node sends at most a window of bytes ahead of the reader. So a program that stops reading costs itself that much
-memory, and costs the cluster nothing. If it resumes only after the revisions that it needs were compacted, it gets
-`Refused` (`revision_compacted`).
+Flow control is credit-based: the node sends at most one window of bytes ahead of the reader. A stalled reader therefore
+uses that much client memory and none in the cluster. If it falls behind compaction, it gets `Refused`
+(`revision_compacted`).
 
-A revision may be larger than the window, up to `REVISION_BYTES_MAX`. The stream collects it after everything before it
-has been read. Until the reader has taken it, at most one more window arrives.
+A single revision may exceed the window, up to `REVISION_BYTES_MAX`. It is buffered once all earlier revisions have been
+consumed, and at most one more window arrives until it is consumed too.
 """
 
 from __future__ import annotations
@@ -43,17 +42,14 @@ from kvstore.protocol.model import ErrorResult, Event, Fingerprint
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
 
-# Some thousand small events. They keep a reader busy during a round trip, and a thousand watches still fit into memory.
+# A few thousand small events: enough to keep a reader busy for a round trip, while a thousand watches fit in memory.
 WINDOW_BYTES = 1024 * 1024
-# The largest encoded revision. One request writes, deletes and replaces at most some 80 MiB, including the records as
-# they were before (`model.REPLACED_BYTES_MAX`; keys come twice). The end of a lease on many large records may take
-# more.
+# One request produces at most about 80 MiB of events, including previous values and two copies of each key (see
+# `model.REPLACED_BYTES_MAX`). Ending a lease with many large records may produce more.
 REVISION_BYTES_MAX = 128 * 1024 * 1024
 
 
 class What(Struct, frozen=True):
-    """The arguments of a watch."""
-
     start: bytes
     end: bytes | None
     from_revision: int
@@ -65,7 +61,7 @@ class What(Struct, frozen=True):
 
 
 class Stream:
-    """Keeps a watch connected, and collects its events. It receives frames, and can wait in the pool for a node."""
+    """Keeps a watch subscribed and buffers its events. Implements the `Receiver` and `Waiter` protocols."""
 
     def __init__(
         self,
@@ -87,34 +83,34 @@ class Stream:
         self._attempts = 0  # since a node last served the watch
         self._is_waiting = False
         self._is_full = False
-        self._is_served = False  # by the node that was asked last
+        self._is_served = False  # by the current node
         self._last_error = ""
         self._retry = Countdown(loop.call_later)
         self._give_up = Countdown(loop.call_later)
-        self._partial: list[Event] = []  # of a revision that has not arrived completely
+        self._partial: list[Event] = []  # events of an incomplete revision
         self._partial_bytes = 0
-        self._ahead_bytes = 0  # of these, the bytes that were credited although nobody has taken them
-        self._held_bytes = 0  # of complete revisions that nobody has taken
-        self._owed_bytes = 0  # taken, but not credited yet
+        self._ahead_bytes = 0  # the part of `_partial_bytes` that was credited in advance
+        self._held_bytes = 0  # complete revisions that have not been consumed
+        self._owed_bytes = 0  # consumed but not yet credited
         self._waiter: asyncio.Future[None] | None = None
         self.first = what.from_revision
-        """The first revision of the watch. 0 until the first node has named it."""
+        """The revision at which the watch starts. 0 until a node has chosen it."""
         self.next = what.from_revision
-        """The first revision whose events are still missing. 0 until the first node has named the first one."""
+        """The first revision that has not been fully received. 0 while the start is unknown."""
         self.fingerprint = what.fingerprint
         self.ready: deque[tuple[tuple[Event, ...], int, int]] = deque()
-        """For each complete revision: its events, its number, and its bytes in the window."""
+        """Complete revisions, as (events, revision, size in bytes)."""
         self.error: KvError | None = None
         self.stands = False
 
-    # --- for the iterator ---------------------------------------------------------------------------------------------
+    # --- consumer interface -------------------------------------------------------------------------------------------
 
     async def more(self) -> None:
-        """Return when there are events, or a newer revision, or when the stream has ended."""
+        """Wait for events, progress, or the end of the stream."""
         if self.ready or self.error is not None:
             return
         if self._waiter is not None:
-            raise RuntimeError("one task at a time may read a watch; open one for each task")
+            raise RuntimeError("only one task at a time may read a watch; open a separate watch for each task")
         self._waiter = self.loop.create_future()
         try:
             await self._waiter
@@ -122,7 +118,7 @@ class Stream:
             self._waiter = None
 
     def taken(self, size_bytes: int) -> None:
-        """The reader has taken events of this many bytes."""
+        """Free the window space of events that the reader has consumed."""
         if self.error is not None:
             return
         self._held_bytes -= size_bytes
@@ -132,8 +128,8 @@ class Stream:
         self._let_partial_grow()
 
     def close(self, error: KvError) -> None:
-        """End the stream. A task that still reads it gets `error`."""
-        if self.error is not None or self.loop.is_closed():  # the loop has closed, and all connections with it
+        """End the stream. Readers get `error` after any buffered events."""
+        if self.error is not None or self.loop.is_closed():  # a closed loop has no connections left
             return
         link, self._link = self._link, None
         if link is not None and link.channel is not None:
@@ -142,24 +138,24 @@ class Stream:
         self._end(error)
 
     def on_new_cluster(self) -> None:
-        """Another cluster has taken the place of the one that served the watch. It has revisions of its own."""
+        """Fail an established watch, because its revisions are meaningless in the new cluster."""
         if self.stands:
             self._end(
                 Refused(
-                    "another cluster has taken the place of the one that was watched, and has other events: read the "
-                    "data again, and watch from there on",
+                    "the watched cluster was replaced by another cluster with a different history: read the data "
+                    "again, and watch from that revision",
                     code="revision_compacted",
                 )
             )
 
-    # --- getting served -----------------------------------------------------------------------------------------------
+    # --- subscription -------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Ask a node to serve the watch. If no node is connected, wait in the pool."""
+        """Subscribe on a node, or wait in the pool if none is connected."""
         self._is_full = self._room < WINDOW_BYTES // 4
         if self._is_full:
             self._give_up.stop()
-            return  # there is no room for more events; `taken` calls this again
+            return  # `mark_consumed` subscribes once the window has room
         self._arm_give_up()
         link = self._pool.choose(Route.REPLICA)
         channel = link.channel if link is not None else None
@@ -193,19 +189,21 @@ class Stream:
 
     @property
     def _room(self) -> int:
-        """The free bytes of the window. Below 0 if a large revision takes more than the window."""
+        """The free space in the window. Negative while an oversized revision is buffered."""
         return WINDOW_BYTES - self._held_bytes
 
     def _credit(self, size_bytes: int) -> None:
         self._owed_bytes += size_bytes
-        # A credit costs a frame, so they are sent in a few portions.
+        # Batch credits, because each one costs a frame.
         if self._owed_bytes >= WINDOW_BYTES // 4 and self._link is not None and self._link.channel is not None:
             self._link.channel.tell(WatchCredit(self._frame_id, self._owed_bytes))
             self._owed_bytes = 0
 
     def _let_partial_grow(self) -> None:
-        """Give a revision that has arrived in part the room that its beginning takes, if nothing else waits for the
-        reader. Otherwise a revision larger than the window could never be completed."""
+        """Credit an incomplete revision in advance if nothing else is buffered.
+
+        Otherwise a revision larger than the window could never complete.
+        """
         more_bytes = self._partial_bytes - self._ahead_bytes
         if more_bytes and not self._held_bytes:
             self._ahead_bytes += more_bytes
@@ -220,7 +218,6 @@ class Stream:
             self._give_up.start(self._timeout_s, self._too_late)
 
     def wake(self) -> None:
-        """A node may be connected now."""
         self._is_waiting = False
         self.begin()
 
@@ -235,7 +232,7 @@ class Stream:
             return
         self._arm_give_up()
         if self._attempts == 0:
-            self.begin()  # a node served the watch until now, and another may be ready
+            self.begin()  # the watch was healthy until now, so fail over without backoff
             return
         pause_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
         self._retry.start(pause_s, self.begin)
@@ -276,7 +273,7 @@ class Stream:
             self.fingerprint = frame.fingerprint
             self._on_events(frame)
         elif type(frame) is WatchProgress:
-            # Ignore progress that the node sent before it served this watch: it is about other watches.
+            # Progress sent before the node accepted this watch refers to other watches.
             if self._is_served and self._frame_id not in frame.behind and not self._partial:
                 self.fingerprint = frame.fingerprint
                 self._complete((), frame.revision, 0)
@@ -293,7 +290,7 @@ class Stream:
             try:
                 result = decode_result(frame.result)
             except Refused as error:
-                self._nonsense(f"bytes that cannot be read: {error.message}")
+                self._nonsense(f"undecodable data: {error.message}")
                 return
             if isinstance(result, ErrorResult):
                 self._failed(result.code, result.message, "")
@@ -339,7 +336,7 @@ class Stream:
         self._notify()
 
     def _failed(self, code: str, message: str, leader: str) -> None:
-        """The node cannot serve the watch, or no longer can."""
+        """Resubscribe if the node is unavailable. Any other error ends the stream."""
         link, self._link = self._link, None
         if code in UNAVAILABLE_CODES:
             self._last_error = f"{link.address if link else ''}: {message} [{code}]"
@@ -349,22 +346,19 @@ class Stream:
             self._end(error_for(code, message))
 
     def _nonsense(self, what: str) -> None:
-        """The node has ended the watch with a response that makes no sense. It would give the same response again, so
-        report it."""
+        """Fail the stream without retrying, because the node would send the same response again."""
         link, self._link = self._link, None
         assert link is not None
         self._end(
-            InternalError(
-                f"{link.address} responded to a watch with {what}; it may run a version that this client does not know"
-            )
+            InternalError(f"{link.address} responded to a watch with {what}; it may be running an incompatible version")
         )
         link.close("the node sent an unexpected response to a watch")
 
 
 def _too_large(revision: int) -> Refused:
     return Refused(
-        f"the events of revision {revision} take more than {REVISION_BYTES_MAX} bytes: read the data again, and watch "
-        f"from revision {revision + 1} on; a narrower range, or a watch without `prev`, takes less",
+        f"the events of revision {revision} exceed {REVISION_BYTES_MAX} bytes: read the data again, and watch from "
+        f"revision {revision + 1}; to reduce the size, narrow the range or omit `prev`",
         code="result_too_large",
     )
 
@@ -401,7 +395,7 @@ class Watch(AsyncBlock):
         await self.close()
 
     async def standing(self) -> None:
-        """Wait until a node serves the watch. Raises the same errors as iterating."""
+        """Wait until the watch is established. Raises the same errors as iterating."""
         stream = self._stream
         while not stream.stands and stream.error is None:
             await stream.more()
@@ -419,11 +413,11 @@ class Watch(AsyncBlock):
             try:
                 stream.loop.call_soon_threadsafe(stream.close, Unavailable("this watch was dropped", code="closed"))
             except RuntimeError:
-                return  # the loop has closed, and all connections with it
+                return  # a closed loop has no connections left
 
     @property
     def next_revision(self) -> int:
-        """The revision to continue from. 0 until a node serves the watch.
+        """The revision to continue from. 0 until the watch is established.
 
         Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
         resumes there without missing or repeating an event.
@@ -432,10 +426,10 @@ class Watch(AsyncBlock):
 
     @property
     def fingerprint(self) -> Fingerprint | None:
-        """Two numbers that identify the history of the events so far. None until a node serves the watch.
+        """Two numbers that identify the history seen so far. None until the watch is established.
 
-        If you keep `next_revision` outside the store, keep this with it, and pass both to `kv.watch`. Then the watch
-        raises `RevisionCompacted` if the disks of the cluster were rolled back to an earlier copy meanwhile.
+        If you save `next_revision` outside the store, save this too and pass both to `kv.watch`. The watch then raises
+        `RevisionCompacted` if the cluster's disks have since been rolled back to an earlier copy.
         """
         return self._stream.fingerprint
 
@@ -455,9 +449,9 @@ class Watch(AsyncBlock):
         return event
 
     async def revisions(self) -> AsyncIterator[tuple[Event, ...]]:
-        """Iterate over the changes as tuples: all events of one revision, which are those of one transaction.
+        """Iterate over tuples of events, one per revision (that is, per transaction).
 
-        If the watch has `marks`, there are also empty tuples. They mean that nothing has changed up to `next_revision`.
+        With `marks`, an empty tuple reports that nothing has changed up to `next_revision`.
         """
         while not self._is_closed:
             if not self._current:
@@ -476,7 +470,7 @@ class Watch(AsyncBlock):
             yield tuple(events)
 
     async def _load(self) -> bool:
-        """Take the next events from the stream. Returns True if there were none, only a newer revision."""
+        """Load the next batch of events from the stream. Returns True if it is only a progress mark."""
         stream = self._stream
         while not stream.ready and not self._is_closed:
             if stream.error is not None:
