@@ -22,8 +22,8 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.checks.forks import tell_of_forks
-from kvstore.client.loop_thread import dropped_are_closed
+from kvstore.client.checks.forks import register_for_forks
+from kvstore.client.loop_thread import wait_for_dropped_clients
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.connection import ConnectionEvents
 from kvstore.client.transport.loop_state import LoopState, at_end_of_loop
@@ -65,7 +65,7 @@ class _Store:
         self.lifecycle_lock = asyncio.Lock()  # held while the node starts or stops
         self.running: tuple[ServerNode, LoopScheduler] | None = None
         self.lock_inode = 0
-        tell_of_forks(self)
+        register_for_forks(self)
 
     def sharing_conflict(self, quota_bytes: int) -> str:
         """Return why another client cannot share this store, or an empty string if it can."""
@@ -98,7 +98,7 @@ class _Store:
                 if not self.clients and _open_stores.get(self.path) is self:
                     del _open_stores[self.path]
 
-    def _forked(self) -> object:
+    def _reset_after_fork(self) -> object:
         """Abandon the store in a forked child, because it still belongs to the parent."""
         if self.running is not None:
             # Closing RocksDB would wait for threads that do not exist in the child. Leak a reference so that it is
@@ -126,7 +126,7 @@ class EmbeddedClient(DualClient):
             raise ValueError(f"quota_bytes must be a number of bytes, or 0 for no limit, not {quota_bytes!r}")
         self._path = path
         self._quota_bytes = quota_bytes
-        self._place = os.path.realpath(path)
+        self._real_path = os.path.realpath(path)
         self._embedded_connector = EmbeddedConnector()
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._embedded_connector)
         self._owner_loop: asyncio.AbstractEventLoop | None = None
@@ -182,27 +182,27 @@ class EmbeddedClient(DualClient):
             "`kvstore.open_embedded_sync`, which works from any thread"
         )
 
-    def _forked(self) -> object:
+    def _reset_after_fork(self) -> object:
         """Abandon the store in a forked child, because it still belongs to the parent."""
         inherited = (self._embedded_connector, self._shutdown_hook)
         self._connector = self._embedded_connector = EmbeddedConnector()
         self._owner_loop = self._shutdown_hook = None
-        return super()._forked(), inherited
+        return super()._reset_after_fork(), inherited
 
     async def _open_store(self) -> None:
         self._check_can_open()
-        await dropped_are_closed()
-        store = _open_stores.setdefault(self._place, _Store(self._place, self._quota_bytes))
+        await wait_for_dropped_clients()
+        store = _open_stores.setdefault(self._real_path, _Store(self._real_path, self._quota_bytes))
         if conflict := store.sharing_conflict(self._quota_bytes):
             raise StartupError(
-                f"this process has already opened the store in {self._place}: {conflict}", code="data_dir_in_use"
+                f"this process has already opened the store in {self._real_path}: {conflict}", code="data_dir_in_use"
             )
         store.clients.add(self)
         try:
             async with store.lifecycle_lock:
                 if store.running is None:
                     store.running = await self._start_node()
-                    store.lock_inode = _lock_inode(self._place)
+                    store.lock_inode = _lock_inode(self._real_path)
                 self._embedded_connector.node = store.running[0]
         except BaseException:
             await clean_up(store.release(self))

@@ -31,23 +31,23 @@ from msgspec.structs import replace
 
 from kvstore.client.checks.arguments import (
     Level,
-    bounds,
     check_callback,
     check_callback_result,
     check_int,
-    checked_keys,
-    checked_timeout,
     default_record,
-    deleted_prefix,
-    lease_of,
+    encode_delete_prefix,
+    encode_keys,
+    resolve_lease,
+    resolve_range,
     ttl_ms,
+    validate_timeout,
 )
-from kvstore.client.checks.forks import tell_of_forks
+from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.collections.collection import Collection, ItemKey, Layout
 from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
-from kvstore.client.coordination.watch import Stream, Watch, What
+from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
@@ -137,8 +137,8 @@ TRANSACTION_ATTEMPTS = 32
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 # A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
 SCAN_PAGE_RECORDS = 1000
-_COMPACT_AGAIN_S = 0.1  # a continuous backup polls five times a second
-_KEYS_AT_ONCE = 256  # fits in one request even at the maximum key length
+_COMPACT_RETRY_S = 0.1  # a continuous backup polls five times a second
+_KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
@@ -190,20 +190,20 @@ class Client(Traceable):
         backoff jitter) are for embedded stores and tests.
         """
         self._endpoints = tuple(endpoints)
-        self._timeout_s = checked_timeout(timeout_s)
+        self._timeout_s = validate_timeout(timeout_s)
         self._cluster_id = cluster_id
         self._cluster_file = ClusterFile(absolute_path(cluster_file)) if cluster_file else None
         self._credentials = credentials
         self._connector = connector
         self._tls = tls
         self._chance = chance
-        self._cluster_met = ""
+        self._last_cluster_id = ""
         self._revision = 0
         self._closed = False
         self._state: LoopState | None = None  # cached for the most recently used loop
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
         self._tracing = Tracing()
-        tell_of_forks(self)
+        register_for_forks(self)
 
     async def start(self) -> None:
         """Start connecting in the background.
@@ -224,16 +224,16 @@ class Client(Traceable):
             return
         self._closed = True
         states, self._states, self._state = self._states, {}, None
-        here = states.pop(asyncio.get_running_loop(), None)
-        elsewhere = [
+        current_state = states.pop(asyncio.get_running_loop(), None)
+        pending_closes = [
             asyncio.wrap_future(asyncio.run_coroutine_threadsafe(state.close(), loop))
             for loop, state in states.items()
             if loop.is_running()
         ]
-        if here is not None:
-            await clean_up(here.close())
-        if elsewhere:  # a loop that is shutting down may never run them
-            await asyncio.wait(elsewhere, timeout=2 * CLOSE_TIMEOUT_S)
+        if current_state is not None:
+            await clean_up(current_state.close())
+        if pending_closes:  # a loop that is shutting down may never run them
+            await asyncio.wait(pending_closes, timeout=2 * CLOSE_TIMEOUT_S)
 
     @property
     def revision(self) -> int:
@@ -277,7 +277,7 @@ class Client(Traceable):
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
         check_not_in_transaction(self)
-        return expect(await self._write(Put(key, value, lease_of(lease, ttl), prev), timeout), PutResult)
+        return expect(await self._write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
         self, key: Key, end: Key | None = None, *, prev: bool = False, timeout: float | None = None
@@ -301,7 +301,7 @@ class Client(Traceable):
 
         An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
         """
-        prefix = deleted_prefix(prefix)
+        prefix = encode_delete_prefix(prefix)
         check_not_in_transaction(self)
         return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
 
@@ -348,7 +348,7 @@ class Client(Traceable):
         Raises `Refused` as `put` does, and with the code `record_exists` if the new key is already taken.
         """
         check_not_in_transaction(self)
-        return expect(await self._write(Append(prefix, value, lease_of(lease, ttl)), timeout), AppendResult)
+        return expect(await self._write(Append(prefix, value, resolve_lease(lease, ttl)), timeout), AppendResult)
 
     async def txn(
         self,
@@ -399,10 +399,10 @@ class Client(Traceable):
         while True:
             try:
                 return expect(await self._write(Compact(revision), timeout), CompactResult)
-            except Refused as refusal:
-                if refusal.code != "backup_behind" or now() > deadline:
+            except Refused as error:
+                if error.code != "backup_behind" or now() > deadline:
                     raise
-            await asyncio.sleep(_COMPACT_AGAIN_S)
+            await asyncio.sleep(_COMPACT_RETRY_S)
 
     # --- collections --------------------------------------------------------------------------------------------------
 
@@ -606,11 +606,11 @@ class Client(Traceable):
         the store has not reached it. (A `local` read waits for its node to reach it.)
         """
         check_int("revision", revision)
-        ask, whom = _level(level)
-        missing = default_record(key, default)
-        result = await self._read(Range(key, None, 0, revision), ask, revision, timeout, whom)
+        read_level, route = _parse_level(level)
+        fallback = default_record(key, default)
+        result = await self._read(Range(key, None, 0, revision), read_level, revision, timeout, route)
         records = expect(result, RangeResult).records
-        return records[0] if records else missing
+        return records[0] if records else fallback
 
     async def get_many(
         self, keys: Iterable[Key], *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
@@ -622,25 +622,29 @@ class Client(Traceable):
         The result is in the order of `keys`. More than 256 keys or 1 MiB take several requests, and `timeout` applies
         to each. See `get` for the other arguments and the errors.
         """
-        wanted = checked_keys("keys", keys)
+        raw_keys = encode_keys("keys", keys)
         check_int("revision", revision)
-        ask, whom = _level(level)
-        found: list[Record | None] = []
-        at_once = _KEYS_AT_ONCE
-        while len(found) < len(wanted):
-            reads = tuple([Range(key, None, 0, revision) for key in wanted[len(found) : len(found) + at_once]])
+        read_level, route = _parse_level(level)
+        records: list[Record | None] = []
+        batch_size = _KEYS_PER_REQUEST
+        while len(records) < len(raw_keys):
+            reads = tuple([Range(key, None, 0, revision) for key in raw_keys[len(records) : len(records) + batch_size]])
             try:
-                result = expect(await self._read(Txn((), reads), ask, revision, timeout, whom), TxnResult)
-            except Refused as refusal:
-                if refusal.code != "result_too_large" or len(reads) == 1:
+                result = expect(await self._read(Txn((), reads), read_level, revision, timeout, route), TxnResult)
+            except Refused as error:
+                if error.code != "result_too_large" or len(reads) == 1:
                     raise
-                at_once = len(reads) // 2
+                batch_size = len(reads) // 2
                 continue
-            found += [part.records[0] if part.records else None for part in result.ranges]
+            records += [part.records[0] if part.records else None for part in result.ranges]
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
-                return [None] * len(wanted)
-            revision, ask, whom = revision or result.revision, codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
-        return found
+                return [None] * len(raw_keys)
+            revision, read_level, route = (
+                revision or result.revision,
+                codec.ReadLevel.LOCAL,
+                Route.ANY,
+            )  # as in `_read_at`
+        return records
 
     async def range(
         self,
@@ -677,26 +681,26 @@ class Client(Traceable):
           `Refused` with the code `range_too_large`. The result must fit into 1 MiB unless you pass a `limit`.
         - `level`, `revision`: see `get`.
         """
-        start, end = bounds(start, end, prefix)
+        start, end = resolve_range(start, end, prefix)
         check_int("limit", limit)
         check_int("revision", revision)
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
-        ask, whom = _level(level)
-        result = expect(await self._read(request, ask, revision, timeout, whom), RangeResult)
+        read_level, route = _parse_level(level)
+        result = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)
         while count_only and result.more:  # large ranges are counted in parts, all at the same revision
-            at = revision or result.revision
-            rest = Range(key_after(result.records[0].key), end, 0, at, False, True)
+            snapshot_revision = revision or result.revision
+            rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
             part = await self._read_at(rest, timeout)
             result = RangeResult(result.revision, part.records, result.count + part.count, part.more)
-        return await self._whole_range(request, result, timeout) if result.more and not limit else result
+        return await self._read_whole_range(request, result, timeout) if result.more and not limit else result
 
-    async def _whole_range(self, request: Range, first: RangeResult, timeout: float | None) -> RangeResult:
+    async def _read_whole_range(self, request: Range, first_page: RangeResult, timeout: float | None) -> RangeResult:
         """Fetch the pages after `first_page`, and return all records as one result."""
         if request.sort is not SortBy.KEY:
             raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
         records: list[Record] = []
         size_bytes = 0
-        async with aclosing(self._pages(request, first, timeout)) as pages:
+        async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
             async for page in pages:
                 records += page.records
                 size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
@@ -707,9 +711,11 @@ class Client(Traceable):
                         code="range_too_large",
                         key=request.start,
                     )
-        return RangeResult(first.revision, tuple(records), len(records))
+        return RangeResult(first_page.revision, tuple(records), len(records))
 
-    async def _pages(self, request: Range, page: RangeResult, timeout: float | None) -> AsyncGenerator[RangeResult]:
+    async def _iter_pages(
+        self, request: Range, page: RangeResult, timeout: float | None
+    ) -> AsyncGenerator[RangeResult]:
         """Yield `page`, the response to `request`, followed by the remaining pages at the same revision."""
         request = replace(request, revision=request.revision or page.revision)
         yield page
@@ -744,17 +750,17 @@ class Client(Traceable):
 
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
-        start, end = bounds(start, end, prefix)
+        start, end = resolve_range(start, end, prefix)
         if end is None:
             raise ValueError('this scan would read only one key: use `prefix=`, or pass an end ("" for no bound)')
         check_int("revision", revision)
         check_int("page_records", page_records)
         if page_records < 1:
             raise ValueError("page_records must be at least 1")
-        ask, whom = _level(level)
+        read_level, route = _parse_level(level)
         request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
-        page = expect(await self._read(request, ask, revision, timeout, whom), RangeResult)
-        async with aclosing(self._pages(request, page, timeout)) as pages:
+        page = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)
+        async with aclosing(self._iter_pages(request, page, timeout)) as pages:
             async for page in pages:
                 for record in page.records:
                     yield record
@@ -788,11 +794,11 @@ class Client(Traceable):
         if limit < 1:
             raise ValueError("limit must be at least 1")
         start, end = page_bounds(prefix, cursor, reverse)
-        found = await self.range(
+        result = await self.range(
             start, end, limit=limit, keys_only=keys_only, reverse=reverse, level=level, timeout=timeout
         )
-        following = cursor_after(prefix, found.records[-1].key, reverse) if found.more else None
-        return Page(found.records, following, found.revision)
+        next_cursor = cursor_after(prefix, result.records[-1].key, reverse) if result.more else None
+        return Page(result.records, next_cursor, result.revision)
 
     async def digest(
         self,
@@ -837,8 +843,8 @@ class Client(Traceable):
         check_callback("progress", progress)
         try:
             from kvstore.backup.take import back_up_to_file, run_and_report
-        except ModuleNotFoundError as missing:
-            raise not_installed(missing) or missing from missing
+        except ModuleNotFoundError as error:
+            raise not_installed(error) or error from error
         return await run_and_report(self, back_up_to_file(self, path, overwrite=overwrite, progress=progress))
 
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
@@ -854,7 +860,7 @@ class Client(Traceable):
     async def changes(self, request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
         """Return the id of the cluster, and one page of its changes. Internal: applications use `watch`."""
         result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.LEADER)
-        return self._cluster_met, expect(result, model.ChangesPage)
+        return self._last_cluster_id, expect(result, model.ChangesPage)
 
     # --- watches ------------------------------------------------------------------------------------------------------
 
@@ -892,7 +898,7 @@ class Client(Traceable):
         Raises `Refused` with the code `revision_compacted` if `from_revision` was compacted, or if the store has lost
         changes that the watch has seen, for example after a restore.
         """
-        start, end = bounds(start, end, prefix)
+        start, end = resolve_range(start, end, prefix)
         check_int("from_revision", from_revision)
         if not puts and not deletes:
             raise ValueError("a watch needs puts, deletes, or both")
@@ -905,8 +911,10 @@ class Client(Traceable):
                 raise ValueError(f"{fingerprint} is not a valid watch fingerprint")
             fingerprint = revision, checksum  # a JSON round trip turns the tuple into a list
         state = self._loop_state()
-        what = What(start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint)
-        stream = Stream(state.loop, state.pool, state.chance, what, self._timeout(timeout), state.streams.pop)
+        options = WatchOptions(
+            start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint
+        )
+        stream = Stream(state.loop, state.pool, state.chance, options, self._timeout(timeout), state.streams.pop)
         state.streams[stream] = None
         stream.begin()
         return Watch(stream, marks)
@@ -957,10 +965,10 @@ class Client(Traceable):
         a retry, if the commit may or may not have taken effect.
         """
         check_not_in_transaction(self)
-        tries = Attempts(self, attempts, timeout)
+        retries = Attempts(self, attempts, timeout)
         try:
             while True:
-                txn = tries.begin()
+                txn = retries.begin()
                 try:
                     async with txn:
                         with in_function(self, txn):
@@ -970,19 +978,19 @@ class Client(Traceable):
                 except Refused as error:
                     if not txn.conflicted:
                         raise
-                    refusal = error
-                await tries.wait_for_retry(refusal)
+                    conflict = error
+                await retries.wait_for_retry(conflict)
         finally:
             with suppress(RuntimeError):  # the garbage collector may close this coroutine outside its loop
-                tries.release_intent()
+                retries.release_intent()
 
     async def wait_for_others(self, attempt: int) -> None:
         """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this for you.
 
         The wait is random, and grows exponentially with `attempt`, up to 0.25 seconds.
         """
-        chance = self._loop_state().chance.random()
-        await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, chance))
+        jitter = self._loop_state().chance.random()
+        await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, jitter))
 
     # --- the cluster --------------------------------------------------------------------------------------------------
 
@@ -1025,10 +1033,10 @@ class Client(Traceable):
 
         Raises `Refused` with the code `access_denied` if the client may not read all records with this prefix.
         """
-        ask, whom = _level(level)
+        read_level, route = _parse_level(level)
 
         async def read(request: model.CountSizes) -> model.SizesPage:
-            return expect(await self._read(request, ask, 0, timeout, whom), model.SizesPage)
+            return expect(await self._read(request, read_level, 0, timeout, route), model.SizesPage)
 
         if records_max < 1:
             raise ValueError(f"records_max must be at least 1, not {records_max}")
@@ -1136,9 +1144,11 @@ class Client(Traceable):
         Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
         """
         secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
-        hashed = hash_of(secret) if secret else b""
-        appending = _prefixes(append or ()), _retention_ms(retention_s)
-        request = SetAccess(name, True, _prefixes(read), _prefixes(write), bool(admin), hashed, *appending)
+        secret_hash = hash_of(secret) if secret else b""
+        append_rules = _encode_prefixes(append or ()), _retention_ms(retention_s)
+        request = SetAccess(
+            name, True, _encode_prefixes(read), _encode_prefixes(write), bool(admin), secret_hash, *append_rules
+        )
         expect(await self._write(request, timeout), DoneResult)
         return secret
 
@@ -1164,10 +1174,10 @@ class Client(Traceable):
         request = SetAccess(
             name,
             False,
-            None if read is None else _prefixes(read),
-            None if write is None else _prefixes(write),
+            None if read is None else _encode_prefixes(read),
+            None if write is None else _encode_prefixes(write),
             None if admin is None else bool(admin),
-            append=None if append is None else _prefixes(append),
+            append=None if append is None else _encode_prefixes(append),
             retention_ms=None if retention_s is None else _retention_ms(retention_s),
         )
         expect(await self._write(request, timeout), DoneResult)
@@ -1209,14 +1219,14 @@ class Client(Traceable):
 
         `timeout` applies to each page of a thousand keys.
         """
-        found: list[AccessKey] = []
+        access_keys: list[AccessKey] = []
         more = True
         while more:
-            request = ListAccess(found[-1].name if found else "")
+            request = ListAccess(access_keys[-1].name if access_keys else "")
             page = expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), AccessList)
-            found += page.keys
+            access_keys += page.keys
             more = page.more
-        return tuple(found)
+        return tuple(access_keys)
 
     async def certificates_revoke(self, name: str, before_s: int, *, timeout: float | None = None) -> None:
         """Revoke all certificates with this name that were issued before `before_s`, in seconds since 1970.
@@ -1239,15 +1249,15 @@ class Client(Traceable):
     # --- request submission -------------------------------------------------------------------------------------------
 
     def _timeout(self, timeout: float | None) -> float:
-        return self._timeout_s if timeout is None else checked_timeout(timeout)
+        return self._timeout_s if timeout is None else validate_timeout(timeout)
 
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
         if self._tracing.around_request is not None:
             with self._tracing.around_request(request):
-                return await self._result_of(self._begin_write(request, timeout), request)
-        return await self._result_of(self._begin_write(request, timeout), request)
+                return await self._await_result(self._submit_write(request, timeout), request)
+        return await self._await_result(self._submit_write(request, timeout), request)
 
-    def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
+    def _submit_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
         body = _encode(request)
         limits.check_mutation(request, len(body))
         state = self._loop_state()
@@ -1261,12 +1271,12 @@ class Client(Traceable):
     ) -> object:
         if self._tracing.around_request is not None:
             with self._tracing.around_request(request):
-                return await self._result_of(
-                    self._begin_read(request, level, revision, timeout, route, address), request
+                return await self._await_result(
+                    self._submit_read(request, level, revision, timeout, route, address), request
                 )
-        return await self._result_of(self._begin_read(request, level, revision, timeout, route, address), request)
+        return await self._await_result(self._submit_read(request, level, revision, timeout, route, address), request)
 
-    def _begin_read(
+    def _submit_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
     ) -> ReadCall:
         body = _encode(request)
@@ -1274,10 +1284,10 @@ class Client(Traceable):
         state = self._loop_state()
         loop = state.loop
         # Capture the minimum revision now, so that later responses cannot raise it while this read is pending.
-        is_of_now = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
-        least = max(self._revision, revision) if is_of_now else 0
+        needs_min_revision = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
+        min_revision = max(self._revision, revision) if needs_min_revision else 0
         deadline = loop.time() + self._timeout(timeout)
-        call = ReadCall(state.dispatcher, loop, deadline, body, level, least, route, address)
+        call = ReadCall(state.dispatcher, loop, deadline, body, level, min_revision, route, address)
         state.dispatcher.submit_read(call)
         return call
 
@@ -1306,32 +1316,32 @@ class Client(Traceable):
         """
         call: Call
         if writes and on_late is not None:
-            body, nothing = _encode(request), _encode(model.RunCommands(request.root, ()))
+            body, noop = _encode(request), _encode(model.RunCommands(request.root, ()))
             limits.check_mutation(request, len(body))
             state = self._loop_state()
             deadline = state.loop.time() + self._timeout(timeout)
-            call = FollowedCall(state.dispatcher, state.loop, deadline, body, state.sessions, nothing, on_late)
+            call = FollowedCall(state.dispatcher, state.loop, deadline, body, state.sessions, noop, on_late)
             state.sessions.submit(call)
         elif writes:
-            call = self._begin_write(request, timeout)
+            call = self._submit_write(request, timeout)
         else:
-            call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            call = self._submit_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    async def _result_of(self, call: Call, request: object = None) -> object:
-        seen = self._revision
+    async def _await_result(self, call: Call, request: object = None) -> object:
+        revision_before = self._revision
         try:
             result = await call.future
         except asyncio.CancelledError:
             call.drop()
             raise
-        except Refused as refusal:
-            refusal.key = refused_key(request, refusal)
+        except Refused as error:
+            error.key = refused_key(request, error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self._revision:
             self._revision = revision
-        elif revision < seen == self._revision and isinstance(result, (RangeResult, TxnResult)):
+        elif revision < revision_before == self._revision and isinstance(result, (RangeResult, TxnResult)):
             self._revision = revision  # after a disk rollback, local reads must not wait for lost revisions
         return result
 
@@ -1346,14 +1356,14 @@ class Client(Traceable):
             address=address,
         )
         state.dispatcher.submit(call)
-        return expect(await self._result_of(call), codec.StatusAnswer).status
+        return expect(await self._await_result(call), codec.StatusAnswer).status
 
     async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
         state = self._loop_state()
         loop = state.loop
         call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, changes=True)
         state.dispatcher.submit(call)
-        return expect(await self._result_of(call), codec.AdminAnswer).members
+        return expect(await self._await_result(call), codec.AdminAnswer).members
 
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
         if request.revision:
@@ -1375,9 +1385,9 @@ class Client(Traceable):
     def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
         """Switch to the state for `loop`, creating it if necessary."""
         if self._closed:
-            raise client_closed()
-        for ended in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
-            self._states.pop(ended, None)
+            raise client_closed_error()
+        for stale_loop in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
+            self._states.pop(stale_loop, None)
         state = self._states.get(loop)
         if state is None:
             state = self._states[loop] = LoopState(
@@ -1400,32 +1410,32 @@ class Client(Traceable):
 
         Revisions seen in the previous cluster are meaningless in the new one, and are discarded.
         """
-        before, self._cluster_met = self._cluster_met, cluster_id
-        if not before or before == cluster_id:
+        previous_id, self._last_cluster_id = self._last_cluster_id, cluster_id
+        if not previous_id or previous_id == cluster_id:
             return False
         self._revision = 0
         _log.warning(
             "cluster %s has replaced cluster %s, and this client now uses it%s",
             cluster_id,
-            before,
+            previous_id,
             "" if self._cluster_file else "; to reject other clusters, pass cluster_id or cluster_file",
         )
         return True
 
-    def _forked(self) -> object:
+    def _reset_after_fork(self) -> object:
         """Detach and return the state inherited from the parent process."""
         states, self._states, self._state = self._states, {}, None
         return states
 
 
-def _level(level: str) -> tuple[int, Route]:
+def _parse_level(level: str) -> tuple[int, Route]:
     try:
         return _LEVELS[level]
     except (KeyError, TypeError):
         raise ValueError(f"level must be 'linearizable' or 'local', not {level!r}") from None
 
 
-def client_closed() -> Unavailable:
+def client_closed_error() -> Unavailable:
     return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
 
 
@@ -1447,5 +1457,5 @@ def _retention_ms(retention_s: float) -> int:
     return ttl_ms(retention_s) if retention_s else 0
 
 
-def _prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys(checked_keys("prefixes", prefixes)))
+def _encode_prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys(encode_keys("prefixes", prefixes)))

@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Callable
 
-from kvstore.client.checks.forks import tell_of_forks
+from kvstore.client.checks.forks import register_for_forks
 from kvstore.protocol.errors import Unavailable
 
 # How long to wait for garbage-collected clients to close, at exit or before opening a store. Closing usually takes
@@ -25,60 +25,60 @@ DROPPED_WAIT_S = 10.0
 RELEASE_WAIT_S = 2.0
 
 _log = logging.getLogger("kvstore")
-_of_folder: dict[str, LoopThread] = {}
+_threads_by_directory: dict[str, LoopThread] = {}
 # Guards `_threads_by_directory` and the client counts. Loop threads never acquire it. It is reentrant because the
 # garbage collector may run while it is held.
-_counting = threading.RLock()
-_dropped: set[concurrent.futures.Future[None]] = set()  # one per garbage-collected client
+_registry_lock = threading.RLock()
+_pending_closes: set[concurrent.futures.Future[None]] = set()  # one per garbage-collected client
 
 
 class LoopThread:
     @classmethod
-    def enter(cls, folder: str) -> LoopThread:
+    def acquire(cls, directory: str) -> LoopThread:
         """Return the shared thread for the store in `directory`, or a new one if no directory is given.
 
         Call `release` when done. Raises `Unavailable` if the system is out of threads or file descriptors.
         """
-        with _counting:
-            found = _of_folder.get(folder) or cls(folder)
-            found._clients += 1
-            if folder:
-                _of_folder[folder] = found
-            return found
+        with _registry_lock:
+            thread = _threads_by_directory.get(directory) or cls(directory)
+            thread._client_count += 1
+            if directory:
+                _threads_by_directory[directory] = thread
+            return thread
 
-    def __init__(self, folder: str) -> None:
-        self._folder = folder
-        self._clients = 0
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._client_count = 0
         try:
             self.loop = asyncio.new_event_loop()
         except OSError as error:
-            raise _cannot_begin(error) from error
+            raise _start_error(error) from error
         # A daemon thread lets the program exit even if it never closes its client.
-        self._thread = threading.Thread(target=self._turn, name="kvstore-client", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="kvstore-client", daemon=True)
         try:
             self._thread.start()
         except RuntimeError as error:
             self.loop.close()
-            raise _cannot_begin(error) from error
-        tell_of_forks(self)
+            raise _start_error(error) from error
+        register_for_forks(self)
 
     @property
     def is_current(self) -> bool:
         return threading.current_thread() is self._thread
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Drop one reference. The last one cancels all tasks and stops the thread."""
-        with _counting:
-            self._clients -= 1
-            if self._clients:
+        with _registry_lock:
+            self._client_count -= 1
+            if self._client_count:
                 return
-            _of_folder.pop(self._folder, None)
+            _threads_by_directory.pop(self._directory, None)
         asyncio.run_coroutine_threadsafe(cancel_tasks(asyncio.all_tasks), self.loop).result()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
 
-    def close_dropped(self, close: Callable[[], None], leave: Callable[[], None]) -> None:
+    def close_dropped(self, close: Callable[[], None], release: Callable[[], None]) -> None:
         """Run `close` and then `release` in a new thread.
 
         The garbage collector may call this from any thread, including the loop's, with arbitrary locks held. It
@@ -87,31 +87,31 @@ class LoopThread:
         """
         done: concurrent.futures.Future[None] = concurrent.futures.Future()
 
-        def end() -> None:
-            _dropped.discard(done)
+        def mark_done() -> None:
+            _pending_closes.discard(done)
             done.set_result(None)
 
-        def closing() -> None:
+        def close_and_release() -> None:
             try:
                 close()
             finally:
-                end()
-                leave()
+                mark_done()
+                release()
 
         def start() -> None:
             try:
-                threading.Thread(target=closing, name="kvstore-closing", daemon=True).start()
+                threading.Thread(target=close_and_release, name="kvstore-closing", daemon=True).start()
             except RuntimeError as error:
-                end()
+                mark_done()
                 if threading.main_thread().is_alive():  # at exit, the OS frees everything anyway
                     _log.warning("cannot close a garbage-collected client (%s): close each client explicitly", error)
 
-        _dropped.add(done)
+        _pending_closes.add(done)
         self.loop.call_soon_threadsafe(start)
-        if self._folder and not self.is_current:
+        if self._directory and not self.is_current:
             concurrent.futures.wait([done], RELEASE_WAIT_S)
 
-    def _turn(self) -> None:
+    def _run_loop(self) -> None:
         while True:
             try:
                 self.loop.run_forever()
@@ -120,7 +120,7 @@ class LoopThread:
             except BaseException:
                 _log.exception("a callback cannot exit the process from the client's thread; the client keeps running")
 
-    def _forked(self) -> object:
+    def _reset_after_fork(self) -> object:
         return self
 
 
@@ -132,28 +132,28 @@ async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:
     await asyncio.gather(*others, return_exceptions=True)
 
 
-async def dropped_are_closed() -> None:
+async def wait_for_dropped_clients() -> None:
     """Wait for garbage-collected clients to release their data directories."""
-    if waiting := [asyncio.wrap_future(done) for done in _dropped.copy()]:
-        await asyncio.wait(waiting, timeout=DROPPED_WAIT_S)
+    if pending := [asyncio.wrap_future(done) for done in _pending_closes.copy()]:
+        await asyncio.wait(pending, timeout=DROPPED_WAIT_S)
 
 
 @atexit.register
-def _wait_for_dropped() -> None:
+def _wait_at_exit() -> None:
     """Delay interpreter shutdown, because killing a daemon thread while it closes RocksDB aborts the process."""
-    concurrent.futures.wait(_dropped.copy(), DROPPED_WAIT_S)
+    concurrent.futures.wait(_pending_closes.copy(), DROPPED_WAIT_S)
 
 
-def _cannot_begin(error: Exception) -> Unavailable:
+def _start_error(error: Exception) -> Unavailable:
     return Unavailable(f"cannot start the client, so nothing was sent: {error}; try again")
 
 
-def _forget_the_parent() -> None:
-    global _counting
-    _counting = threading.RLock()  # another thread may have held it during the fork
-    _of_folder.clear()
-    _dropped.clear()
+def _reset_registry() -> None:
+    global _registry_lock
+    _registry_lock = threading.RLock()  # another thread may have held it during the fork
+    _threads_by_directory.clear()
+    _pending_closes.clear()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_forget_the_parent)
+    os.register_at_fork(after_in_child=_reset_registry)

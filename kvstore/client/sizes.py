@@ -14,7 +14,7 @@ from kvstore.protocol.model import DIGEST_RECORDS_MAX, CountSizes, PrefixSize, S
 # A node counts a million records in a few seconds.
 RECORDS_MAX = 1_000_000
 # A longer list would be too much to read.
-_SHOWN_MAX = 100
+_GROUPS_MAX = 100
 _OTHERS = b""
 
 
@@ -23,35 +23,38 @@ async def count_sizes(
 ) -> tuple[PrefixSize, ...]:
     """Return the largest groups under `prefix`. See `Client.sizes`."""
     records, size_bytes = Counter[bytes](), Counter[bytes]()
-    waiting = deque([(_OTHERS, prefix)])  # (unfinished group, next key)
+    pending = deque([(_OTHERS, prefix)])  # (unfinished group, next key)
 
     def largest() -> list[bytes]:
-        return [group for group, _ in size_bytes.most_common(_SHOWN_MAX + 1) if group != _OTHERS][:_SHOWN_MAX]
+        return [group for group, _ in size_bytes.most_common(_GROUPS_MAX + 1) if group != _OTHERS][:_GROUPS_MAX]
 
-    def merge_others(kept: set[bytes]) -> None:
-        for group in records.keys() - kept - {_OTHERS}:
+    def merge_others(keep: set[bytes]) -> None:
+        for group in records.keys() - keep - {_OTHERS}:
             records[_OTHERS] += records.pop(group)
             size_bytes[_OTHERS] += size_bytes.pop(group)
 
-    while waiting and records_max > 0:
-        group, start = waiting.popleft()
+    while pending and records_max > 0:
+        group, start = pending.popleft()
         end = prefix_end(prefix + group)
         page = await read(CountSizes(start, end, len(prefix)))
-        for found, (count, size) in page.groups.items():
-            records[found] += count
-            size_bytes[found] += size
+        for name, (count, size) in page.groups.items():
+            records[name] += count
+            size_bytes[name] += size
         if not page.next_key:
             records_max -= sum(count for count, _ in page.groups.values())
             continue
         records_max -= DIGEST_RECORDS_MAX  # a page cut short by large records costs as much as a full one
-        if group == _OTHERS and page.next_group and (behind := prefix_end(prefix + page.next_group)) != end:
-            waiting.append((_OTHERS, behind))
-        waiting.append((page.next_group or group, page.next_key))
-        merge_others({*largest(), *(group for group, _ in waiting)})
+        if group == _OTHERS and page.next_group and (group_end := prefix_end(prefix + page.next_group)) != end:
+            pending.append((_OTHERS, group_end))
+        pending.append((page.next_group or group, page.next_key))
+        merge_others({*largest(), *(group for group, _ in pending)})
 
-    shown, unfinished = largest(), {group for group, _ in waiting}
-    merge_others(set(shown))
+    top_groups, unfinished = largest(), {group for group, _ in pending}
+    merge_others(set(top_groups))
     return (
-        *(PrefixSize(prefix + group, records[group], size_bytes[group], group not in unfinished) for group in shown),
-        PrefixSize(prefix, records[_OTHERS], size_bytes[_OTHERS], unfinished <= set(shown)),
+        *(
+            PrefixSize(prefix + group, records[group], size_bytes[group], group not in unfinished)
+            for group in top_groups
+        ),
+        PrefixSize(prefix, records[_OTHERS], size_bytes[_OTHERS], unfinished <= set(top_groups)),
     )

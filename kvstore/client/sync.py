@@ -27,8 +27,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
-from kvstore.client.checks.forks import tell_of_forks
-from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
+from kvstore.client.checks.forks import register_for_forks
+from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
 from kvstore.client.collections.collection import (
     Change,
     Collection,
@@ -67,15 +67,15 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Default = TypeVar("Default")
 Item = TypeVar("Item")
-Part = TypeVar("Wrapped")
-Part_co = TypeVar("Wrapped_co", covariant=True)
-Call = TypeVar("Func", bound=Callable[..., Any])
+Wrapped = TypeVar("Wrapped")
+Wrapped_co = TypeVar("Wrapped_co", covariant=True)
+Func = TypeVar("Func", bound=Callable[..., Any])
 
 # The longest delay before Ctrl-C takes effect. Waking up this often costs next to nothing.
-WAKE_S = 1.0
+SIGNAL_POLL_S = 1.0
 
 
-class _Thread:
+class _ClientThread:
     """An asyncio client running on a `LoopThread`. It is closed when `owner` is garbage collected."""
 
     def __init__(self, owner: SyncClient) -> None:
@@ -83,27 +83,27 @@ class _Thread:
         make_client = owner._make_client
         self.owner = weakref.ref(owner)
         self._pid = os.getpid()
-        self._thread = LoopThread.enter(owner._folder)
+        self._thread = LoopThread.acquire(owner._directory)
         self._loop = self._thread.loop
-        self._ending = False
-        self._under_way: set[asyncio.Task[Any]] = set()
+        self._stopping = False
+        self._tasks: set[asyncio.Task[Any]] = set()
         self.workers: set[asyncio.Task[Any]] = set()  # tasks running `TypedQueue.work`
         # Prevents work from being submitted to a stopped loop, where it would hang. The lock is reentrant because the
         # garbage collector may run while it is held.
-        self._submitting = threading.RLock()
+        self._submit_lock = threading.RLock()
         try:
-            self.client = self.run(lambda: _started(make_client))
+            self.client = self.run(lambda: _start_client(make_client))
         except BaseException:
             self._stop()
             raise
         self.client._tracing = owner._tracing
-        self._when_dropped = weakref.finalize(owner, self._dropped)
-        self._when_dropped.atexit = False  # `atexit` handlers may still use the client
+        self._finalizer = weakref.finalize(owner, self._on_owner_collected)
+        self._finalizer.atexit = False  # `atexit` handlers may still use the client
 
     @property
-    def here(self) -> bool:
+    def is_usable(self) -> bool:
         """True if the thread belongs to this process and has not been stopped."""
-        return not self._ending and self._pid == os.getpid()
+        return not self._stopping and self._pid == os.getpid()
 
     @property
     def is_current(self) -> bool:
@@ -118,13 +118,13 @@ class _Thread:
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on the loop, and wait for its result."""
         self.check_not_current()
-        given_up = False
+        abandoned = False
         task: asyncio.Task[Any] | None = None
 
-        async def awaited() -> T:
+        async def run_work() -> T:
             nonlocal task
             task = asyncio.current_task()
-            if given_up:
+            if abandoned:
                 raise asyncio.CancelledError
             return await work()
 
@@ -133,14 +133,14 @@ class _Thread:
                 task.cancel()
 
         try:
-            return _result_of(self.submit(awaited))
+            return _wait_for_result(self.submit(run_work))
         except BaseException:
             # If a signal such as Ctrl-C interrupted the wait, the work must be cancelled. It may already be scheduled
             # even if `submit` has not returned.
-            given_up = True
-            if self.here and not (task is not None and task.done()):
-                with self._submitting:
-                    if not self._ending:
+            abandoned = True
+            if self.is_usable and not (task is not None and task.done()):
+                with self._submit_lock:
+                    if not self._stopping:
                         self._loop.call_soon_threadsafe(cancel)
             raise
 
@@ -153,54 +153,54 @@ class _Thread:
 
         finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
 
-        def ended(task: asyncio.Task[T]) -> None:
+        def on_done(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
                 task.exception()  # keeps asyncio from logging it if the caller has stopped waiting
             finished.put(task)
 
-        with self._submitting:
-            if self._ending:
+        with self._submit_lock:
+            if self._stopping:
                 raise Unavailable("this client is closed", code="closed")
             # Create the coroutine on the loop's thread. In this thread, a signal could arrive before it is scheduled.
-            self._loop.call_soon_threadsafe(lambda: self._begin(work).add_done_callback(ended))
+            self._loop.call_soon_threadsafe(lambda: self._create_task(work).add_done_callback(on_done))
         return finished
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Start `work` without waiting. This takes no lock, and must be called from the loop's thread."""
-        if not self._ending:
-            self._begin(work)
+        if not self._stopping:
+            self._create_task(work)
 
-    def _begin(self, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
-        async def awaited() -> T:
+    def _create_task(self, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+        async def run_work() -> T:
             return await work()
 
-        task = self._loop.create_task(awaited())
-        self._under_way.add(task)  # the loop keeps only weak references to tasks
-        task.add_done_callback(self._under_way.discard)
+        task = self._loop.create_task(run_work())
+        self._tasks.add(task)  # the loop keeps only weak references to tasks
+        task.add_done_callback(self._tasks.discard)
         return task
 
-    def _dropped(self) -> None:
-        if self.here:
+    def _on_owner_collected(self) -> None:
+        if self.is_usable:
             self._thread.close_dropped(lambda: self.run(self.client.close), self._stop)
 
     def close(self) -> None:
         """Close the client and cancel its pending calls."""
-        self._when_dropped.detach()
+        self._finalizer.detach()
         try:
             self.run(self.client.close)
         finally:
             self._stop()
 
     def _stop(self) -> None:
-        with self._submitting:
-            self._ending = True
+        with self._submit_lock:
+            self._stopping = True
         try:
-            asyncio.run_coroutine_threadsafe(cancel_tasks(self._under_way.copy), self._loop).result()
+            asyncio.run_coroutine_threadsafe(cancel_tasks(self._tasks.copy), self._loop).result()
         finally:
-            self._thread.leave()
+            self._thread.release()
 
 
-def _result_of(finished: SimpleQueue[asyncio.Task[T]]) -> T:
+def _wait_for_result(finished: SimpleQueue[asyncio.Task[T]]) -> T:
     """Wait for the task and return its result. Raises `Unavailable` if closing the client cancelled it.
 
     Unlike `Event` and `Future`, `SimpleQueue` is implemented in C, so Ctrl-C cannot leave a lock in the wrong state.
@@ -208,7 +208,7 @@ def _result_of(finished: SimpleQueue[asyncio.Task[T]]) -> T:
     """
     while True:
         try:
-            task = finished.get(timeout=WAKE_S)
+            task = finished.get(timeout=SIGNAL_POLL_S)
         except Empty:
             continue
         if task.cancelled():
@@ -216,7 +216,7 @@ def _result_of(finished: SimpleQueue[asyncio.Task[T]]) -> T:
         return task.result()
 
 
-async def _started(make_client: Callable[[], Client]) -> Client:
+async def _start_client(make_client: Callable[[], Client]) -> Client:
     client = make_client()
     try:
         await client.start()
@@ -226,27 +226,27 @@ async def _started(make_client: Callable[[], Client]) -> Client:
     return client
 
 
-def _stop_workers(thread: _Thread, workers: set[asyncio.Task[Any]]) -> None:
+def _stop_workers(thread: _ClientThread, workers: set[asyncio.Task[Any]]) -> None:
     """Stop the workers and wait for their jobs to finish. Ctrl-C during the wait interrupts the jobs."""
 
-    async def stop(is_urgent: bool) -> None:
+    async def stop(force: bool) -> None:
         for task in workers:
-            if is_urgent or not task.cancelling():
+            if force or not task.cancelling():
                 task.cancel()
         if workers:
             await asyncio.wait(workers)
 
     try:
-        _leave(thread, lambda: stop(False))
+        _run_cleanup(thread, lambda: stop(False))
     except (KeyboardInterrupt, SystemExit):
-        _leave(thread, lambda: stop(True))
+        _run_cleanup(thread, lambda: stop(True))
         raise
 
 
-def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
+def _wraps(method: Callable[..., Any]) -> Callable[[Func], Func]:
     """Apply `functools.wraps`, and strip `async` and `await` from the docstring's examples."""
 
-    def wrap(call: Call) -> Call:
+    def wrap(call: Func) -> Func:
         functools.update_wrapper(call, method)
         call.__doc__ = re.sub(r"\b(?:async|await) ", "", method.__doc__ or "")
         return call
@@ -254,54 +254,56 @@ def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
     return wrap
 
 
-class _Calls(Protocol[Part_co]):
+class _SupportsUnwrap(Protocol[Wrapped_co]):
     """A blocking wrapper around an asyncio object, such as a `Transaction`."""
 
-    def _here(self) -> tuple[_Thread, Part_co]:
+    def _unwrap(self) -> tuple[_ClientThread, Wrapped_co]:
         """Return the client thread and the wrapped object."""
 
 
-def _blocking(method: Callable[Concatenate[Part, P], Awaitable[T]]) -> Callable[Concatenate[_Calls[Part], P], T]:
+def _blocking(
+    method: Callable[Concatenate[Wrapped, P], Awaitable[T]],
+) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], T]:
     """Return a blocking version of an async method."""
 
     @_wraps(method)
-    def call(self: _Calls[Part], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        thread, part = self._here()
-        return thread.run(lambda: method(part, *args, **kwargs))
+    def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, wrapped = self._unwrap()
+        return thread.run(lambda: method(wrapped, *args, **kwargs))
 
     return call
 
 
-def _iterating(
-    method: Callable[Concatenate[Part, P], AsyncIterator[Item]],
-) -> Callable[Concatenate[_Calls[Part], P], Iterator[Item]]:
+def _blocking_iterator(
+    method: Callable[Concatenate[Wrapped, P], AsyncIterator[Item]],
+) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], Iterator[Item]]:
     @_wraps(method)
-    def call(self: _Calls[Part], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Item]:
-        thread, part = self._here()
-        yield from _each(thread, method(part, *args, **kwargs))
+    def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Item]:
+        thread, wrapped = self._unwrap()
+        yield from _iterate(thread, method(wrapped, *args, **kwargs))
 
-    return _told_as(call, "AsyncIterator", "Iterator")
+    return _replace_return_type(call, "AsyncIterator", "Iterator")
 
 
-def _told_as(call: Callable[P, T], theirs: str, ours: str) -> Callable[P, T]:
+def _replace_return_type(call: Callable[P, T], old: str, new: str) -> Callable[P, T]:
     """Make `help` show the wrapper's return type instead of the wrapped method's."""
     signature = inspect.signature(call)
-    told = str(signature.return_annotation).replace(theirs, ours)
-    call.__signature__ = signature.replace(return_annotation=told)  # type: ignore[attr-defined]
+    annotation = str(signature.return_annotation).replace(old, new)
+    call.__signature__ = signature.replace(return_annotation=annotation)  # type: ignore[attr-defined]
     return call
 
 
-def _each(thread: _Thread, items: AsyncIterator[Item]) -> Iterator[Item]:
-    under_way: asyncio.Task[Any] | None = None
+def _iterate(thread: _ClientThread, items: AsyncIterator[Item]) -> Iterator[Item]:
+    current_task: asyncio.Task[Any] | None = None
 
-    async def next_one() -> Item:
-        nonlocal under_way
-        under_way = asyncio.current_task()
+    async def next_item() -> Item:
+        nonlocal current_task
+        current_task = asyncio.current_task()
         return await anext(items)
 
-    async def closed() -> None:
-        if under_way is not None:  # it may still be unwinding after Ctrl-C
-            await asyncio.wait([under_way])
+    async def close_iterator() -> None:
+        if current_task is not None:  # it may still be unwinding after Ctrl-C
+            await asyncio.wait([current_task])
         close = getattr(items, "aclose", None)
         if close is not None:
             await close()
@@ -309,16 +311,16 @@ def _each(thread: _Thread, items: AsyncIterator[Item]) -> Iterator[Item]:
     try:
         while True:
             try:
-                yield thread.run(next_one)
+                yield thread.run(next_item)
             except StopAsyncIteration:
                 return
     finally:
-        _leave(thread, closed)
+        _run_cleanup(thread, close_iterator)
 
 
-def _leave(thread: _Thread, work: Callable[[], Awaitable[None]]) -> None:
+def _run_cleanup(thread: _ClientThread, work: Callable[[], Awaitable[None]]) -> None:
     """Run the cleanup for a block or iterator, unless the client is already closed."""
-    if not thread.here or sys.is_finalizing():  # daemon threads do not run during interpreter shutdown
+    if not thread.is_usable or sys.is_finalizing():  # daemon threads do not run during interpreter shutdown
         return
     if thread.is_current:  # the garbage collector may finalise a generator in any thread
         thread.spawn(work)
@@ -330,22 +332,22 @@ def _leave(thread: _Thread, work: Callable[[], Awaitable[None]]) -> None:
             raise
 
 
-def _watching(method: Callable[Concatenate[Client, P], Watch]) -> Callable[Concatenate[SyncClient, P], SyncWatch]:
+def _blocking_watch(method: Callable[Concatenate[Client, P], Watch]) -> Callable[Concatenate[SyncClient, P], SyncWatch]:
     @_wraps(method)
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> SyncWatch:
-        async def begin(client: Client) -> Watch:
+        async def start_watch(client: Client) -> Watch:
             return method(client, *args, **kwargs)
 
         thread = self._thread()
-        return SyncWatch(thread, thread.run(lambda: begin(thread.client)))
+        return SyncWatch(thread, thread.run(lambda: start_watch(thread.client)))
 
-    return _told_as(call, "Watch", "SyncWatch")
+    return _replace_return_type(call, "Watch", "SyncWatch")
 
 
-def _noting(method: Callable[Concatenate[Part, P], T]) -> Callable[Concatenate[_Calls[Part], P], T]:
+def _delegate(method: Callable[Concatenate[Wrapped, P], T]) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], T]:
     @_wraps(method)
-    def call(self: _Calls[Part], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return method(self._here()[1], *args, **kwargs)
+    def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self._unwrap()[1], *args, **kwargs)
 
     return call
 
@@ -366,16 +368,16 @@ class SyncClient(Traceable):
     def __init__(self, make_client: Callable[[], Client], folder: str = "") -> None:
         self._make_client = make_client
         self._tracing = Tracing()
-        self._folder = folder  # the real path of an embedded store
-        self._running: _Thread | None = None
-        self._starting = threading.Lock()
+        self._directory = folder  # the real path of an embedded store
+        self._client_thread: _ClientThread | None = None
+        self._start_lock = threading.Lock()
         self._closed = False
-        tell_of_forks(self)
+        register_for_forks(self)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> SyncClient:
-        with self._starting:
+        with self._start_lock:
             self._closed = False
         self._thread()
         return self
@@ -388,15 +390,15 @@ class SyncClient(Traceable):
 
         Queue workers are stopped first, and their running jobs get `stop_s` seconds to finish.
         """
-        if (running := self._running) is not None:
-            running.check_not_current()
-            if running.workers:
-                _stop_workers(running, running.workers)
-        with self._starting:
+        if (thread := self._client_thread) is not None:
+            thread.check_not_current()
+            if thread.workers:
+                _stop_workers(thread, thread.workers)
+        with self._start_lock:
             self._closed = True
-            running, self._running = self._running, None
-        if running is not None and running.here:
-            running.close()
+            thread, self._client_thread = self._client_thread, None
+        if thread is not None and thread.is_usable:
+            thread.close()
 
     @property
     def revision(self) -> int:
@@ -415,14 +417,14 @@ class SyncClient(Traceable):
     get_many = _blocking(Client.get_many)
     page = _blocking(Client.page)
     range = _blocking(Client.range)
-    scan = _iterating(Client.scan)
+    scan = _blocking_iterator(Client.scan)
     digest = _blocking(Client.digest)
     backup = _blocking(Client.backup)
     grant_lease = _blocking(Client.grant_lease)
     keep_lease = _blocking(Client.keep_lease)
     revoke_lease = _blocking(Client.revoke_lease)
     lease_status = _blocking(Client.lease_status)
-    leases = _iterating(Client.leases)
+    leases = _blocking_iterator(Client.leases)
     status = _blocking(Client.status)
     member_add = _blocking(Client.member_add)
     member_promote = _blocking(Client.member_promote)
@@ -441,7 +443,7 @@ class SyncClient(Traceable):
     certificates_revoke = _blocking(Client.certificates_revoke)
     certificates_revoked = _blocking(Client.certificates_revoked)
 
-    if TYPE_CHECKING:  # `_blocking` would keep only the first overload
+    if TYPE_CHECKING:  # `_sync_client` would keep only the first overload
 
         @overload  # type: ignore[no-overload-impl]
         def get(
@@ -503,14 +505,14 @@ class SyncClient(Traceable):
         """
         thread = self._thread()
         check_not_in_transaction(thread.client)
-        tries = Attempts(thread.client, attempts, timeout)
+        retries = Attempts(thread.client, attempts, timeout)
 
         async def release_intent() -> None:
-            tries.release_intent()
+            retries.release_intent()
 
         try:
             while True:
-                attempt = tries.begin()
+                attempt = retries.begin()
                 txn = SyncTransaction(thread, attempt)
                 try:
                     with txn, in_function(thread.client, attempt):
@@ -522,13 +524,13 @@ class SyncClient(Traceable):
                 except Refused as error:
                     if not txn.conflicted:
                         raise
-                    refusal = error
-                thread.run(functools.partial(tries.wait_for_retry, refusal))
+                    conflict = error
+                thread.run(functools.partial(retries.wait_for_retry, conflict))
         finally:
-            if tries.has_intent:
-                _leave(thread, release_intent)
+            if retries.has_intent:
+                _run_cleanup(thread, release_intent)
 
-    def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> Held[Lease]:
+    def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> SyncContext[Lease]:
         """Return a lease for a `with` block. Its records are deleted when the block ends or the process dies.
 
             with kv.lease(10) as lease:
@@ -537,7 +539,7 @@ class SyncClient(Traceable):
         `on_lost` is called in another thread. See `Client.lease`.
         """
         thread = self._thread()
-        return Held(thread, thread.client.lease(ttl_s, on_lost=on_lost))
+        return SyncContext(thread, thread.client.lease(ttl_s, on_lost=on_lost))
 
     def lock(
         self,
@@ -546,7 +548,7 @@ class SyncClient(Traceable):
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Held[Lock]:
+    ) -> SyncContext[Lock]:
         """Return a lock for a `with` block. Only one client at a time holds the lock `name`.
 
             with kv.lock("reports") as lock:
@@ -555,14 +557,14 @@ class SyncClient(Traceable):
         `on_lost` is called in another thread. See `Client.lock`.
         """
         thread = self._thread()
-        return Held(thread, thread.client.lock(name, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
+        return SyncContext(thread, thread.client.lock(name, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
 
     def election(self, name: Key) -> SyncElection:
         """Return an election. See `Client.election`."""
         thread = self._thread()
         return SyncElection(thread, thread.client.election(name))
 
-    watch = _watching(Client.watch)
+    watch = _blocking_watch(Client.watch)
 
     @overload
     def queue(
@@ -592,72 +594,72 @@ class SyncClient(Traceable):
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _forked(self) -> object:
+    def _reset_after_fork(self) -> object:
         """Detach the parent's thread, and replace the lock in case another thread held it during the fork."""
-        self._starting = threading.Lock()
-        running, self._running = self._running, None
-        return running
+        self._start_lock = threading.Lock()
+        thread, self._client_thread = self._client_thread, None
+        return thread
 
-    def _thread(self) -> _Thread:
-        running = self._running
-        if running is not None and running.here:
-            return running
-        with self._starting:
+    def _thread(self) -> _ClientThread:
+        thread = self._client_thread
+        if thread is not None and thread.is_usable:
+            return thread
+        with self._start_lock:
             if self._closed:
-                raise client_closed()
-            if self._running is None or not self._running.here:
-                self._running = _Thread(self)
-            return self._running
+                raise client_closed_error()
+            if self._client_thread is None or not self._client_thread.is_usable:
+                self._client_thread = _ClientThread(self)
+            return self._client_thread
 
-    def _here(self) -> tuple[_Thread, Client]:
+    def _unwrap(self) -> tuple[_ClientThread, Client]:
         thread = self._thread()
         return thread, thread.client
 
 
-class _Part(Generic[Part]):
+class _SyncWrapper(Generic[Wrapped]):
     """An asyncio object together with the thread that runs it."""
 
-    def __init__(self, thread: _Thread, part: Part) -> None:
+    def __init__(self, thread: _ClientThread, wrapped: Wrapped) -> None:
         self._thread = thread
-        self._part = part
+        self._wrapped = wrapped
         self._owner = thread.owner()  # keeps the client alive
 
-    def _here(self) -> tuple[_Thread, Part]:
-        return self._thread, self._part
+    def _unwrap(self) -> tuple[_ClientThread, Wrapped]:
+        return self._thread, self._wrapped
 
 
-class Held(_Part[Any], Generic[T]):
+class SyncContext(_SyncWrapper[Any], Generic[T]):
     """Adapts a lease or lock for use in a `with` block."""
 
     def __enter__(self) -> T:
         entered: list[T] = []
 
         async def enter() -> T:
-            entered.append(await self._part.__aenter__())
+            entered.append(await self._wrapped.__aenter__())
             return entered[0]
 
-        async def leave() -> None:
+        async def release() -> None:
             if entered:
-                await self._part.__aexit__(None, None, None)
+                await self._wrapped.__aexit__(None, None, None)
 
         try:
             return self._thread.run(enter)
         except BaseException:  # Ctrl-C may arrive after acquisition, and `__exit__` would not be called
-            if self._thread.here:
-                self._thread.submit(leave)
+            if self._thread.is_usable:
+                self._thread.submit(release)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        _leave(self._thread, lambda: self._part.__aexit__(kind, error, trace))
+        _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(kind, error, trace))
 
 
-class SyncElection(_Part[Election]):
+class SyncElection(_SyncWrapper[Election]):
     """A blocking `Election`."""
 
     leader = _blocking(Election.leader)
-    observe = _iterating(Election.observe)
+    observe = _blocking_iterator(Election.observe)
 
     def campaign(
         self,
@@ -666,18 +668,18 @@ class SyncElection(_Part[Election]):
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Held[Lock]:
+    ) -> SyncContext[Lock]:
         """See `Election.campaign`. `on_lost` is called in another thread."""
-        return Held(self._thread, self._part.campaign(value, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
+        return SyncContext(self._thread, self._wrapped.campaign(value, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
 
 
-class SyncWatch(_Part[Watch]):
+class SyncWatch(_SyncWrapper[Watch]):
     """A blocking `Watch`. `with` waits until the watch is established, and closes it on exit."""
 
-    revisions = _iterating(Watch.revisions)
+    revisions = _blocking_iterator(Watch.revisions)
 
     def __enter__(self) -> SyncWatch:
-        self._thread.run(self._part.__aenter__)
+        self._thread.run(self._wrapped.__aenter__)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -688,59 +690,59 @@ class SyncWatch(_Part[Watch]):
 
     def __next__(self) -> Event:
         try:
-            return self._thread.run(lambda: anext(self._part))
+            return self._thread.run(lambda: anext(self._wrapped))
         except StopAsyncIteration:
             raise StopIteration from None
 
     @property
     def next_revision(self) -> int:
         """See `Watch.next_revision`."""
-        return self._part.next_revision
+        return self._wrapped.next_revision
 
     @property
     def fingerprint(self) -> Fingerprint | None:
         """See `Watch.fingerprint`."""
-        return self._part.fingerprint
+        return self._wrapped.fingerprint
 
     def close(self) -> None:
         """Close the watch, which ends any loop over it, even in another thread. Safe to call twice."""
-        _leave(self._thread, self._part.close)
+        _run_cleanup(self._thread, self._wrapped.close)
 
 
-class SyncTransaction(_Part[Transaction]):
+class SyncTransaction(_SyncWrapper[Transaction]):
     """A blocking `Transaction`. Writes are buffered until the `with` block ends."""
 
     def __enter__(self) -> SyncTransaction:
-        self._thread.run(self._part.__aenter__)
+        self._thread.run(self._wrapped.__aenter__)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
-            self._thread.run(lambda: self._part.__aexit__(kind, error, trace))
+            self._thread.run(lambda: self._wrapped.__aexit__(kind, error, trace))
         else:  # there is nothing to commit
-            _leave(self._thread, lambda: self._part.__aexit__(kind, error, trace))
+            _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(kind, error, trace))
 
     @property
     def revision(self) -> int | None:
         """See `Transaction.revision`."""
-        return self._part.revision
+        return self._wrapped.revision
 
     @property
     def result(self) -> TxnResult | None:
         """See `Transaction.result`."""
-        return self._part.result
+        return self._wrapped.result
 
     @property
     def conflicted(self) -> bool:
         """See `Transaction.conflicted`."""
-        return self._part.conflicted
+        return self._wrapped.conflicted
 
-    put = _noting(Transaction.put)
-    delete = _noting(Transaction.delete)
-    add = _noting(Transaction.add)
-    append = _noting(Transaction.append)
+    put = _delegate(Transaction.put)
+    delete = _delegate(Transaction.delete)
+    add = _delegate(Transaction.add)
+    append = _delegate(Transaction.append)
     get_many = _blocking(Transaction.get_many)
     range = _blocking(Transaction.range)
     delete_range = _blocking(Transaction.delete_range)
@@ -762,13 +764,13 @@ class SyncTypedQueue(Generic[T]):
         self._kv = kv
         self._layout = layout
 
-    def _here(self) -> tuple[_Thread, TypedQueue[T]]:
+    def _unwrap(self) -> tuple[_ClientThread, TypedQueue[T]]:
         thread = self._kv._thread()
         return thread, TypedQueue(thread.client, self._layout)
 
     def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that is due after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
-        thread, queue = self._here()
+        thread, queue = self._unwrap()
         return thread.run(lambda: queue.put(value, delay_s=delay_s))
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
@@ -781,7 +783,7 @@ class SyncTypedQueue(Generic[T]):
 
     def within(self, txn: SyncTransaction) -> SyncQueueInTransaction[T]:
         """Return a view of the queue bound to `txn`: `emails.within(txn).put(Email("ada@example.com"))`."""
-        return SyncQueueInTransaction(txn._thread, QueueInTransaction(self._layout, txn._part))
+        return SyncQueueInTransaction(txn._thread, QueueInTransaction(self._layout, txn._wrapped))
 
     def work(
         self,
@@ -798,8 +800,8 @@ class SyncTypedQueue(Generic[T]):
         interrupts them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
         """
         check_callback("handler", handler)
-        thread, queue = self._here()
-        threads, own = HandlerThreads(at_once), set[asyncio.Task[Any]]()
+        thread, queue = self._unwrap()
+        threads, worker_tasks = HandlerThreads(at_once), set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
             check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
@@ -810,7 +812,7 @@ class SyncTypedQueue(Generic[T]):
         async def work() -> None:
             task = asyncio.current_task()
             assert task is not None
-            own.add(task)
+            worker_tasks.add(task)
             thread.workers.add(task)
             task.add_done_callback(thread.workers.discard)
             await queue.work(call, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
@@ -822,24 +824,24 @@ class SyncTypedQueue(Generic[T]):
                 if error.code != "closed":
                     raise
             except (KeyboardInterrupt, SystemExit):
-                _stop_workers(thread, own)
+                _stop_workers(thread, worker_tasks)
                 raise
 
     counts = _blocking(TypedQueue.counts)
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
-        thread, queue = self._here()
-        yield from _each(thread, queue.dead_letters())
+        thread, queue = self._unwrap()
+        yield from _iterate(thread, queue.dead_letters())
 
     retry = _blocking(TypedQueue.retry)
     drop = _blocking(TypedQueue.drop)
 
 
-class SyncQueueInTransaction(_Part[QueueInTransaction[T]]):
+class SyncQueueInTransaction(_SyncWrapper[QueueInTransaction[T]]):
     """A blocking `QueueInTransaction`."""
 
-    put = _noting(QueueInTransaction.put)
+    put = _delegate(QueueInTransaction.put)
     put_if_absent = _blocking(QueueInTransaction.put_if_absent)
     replace = _blocking(QueueInTransaction.replace)
     cancel = _blocking(QueueInTransaction.cancel)
@@ -852,8 +854,8 @@ class SyncCollection(CollectionParts[T]):
         super().__init__(layout)
         self._client = client
 
-    def _here(self) -> tuple[_Thread, Collection[T]]:
-        thread, client = self._client._here()
+    def _unwrap(self) -> tuple[_ClientThread, Collection[T]]:
+        thread, client = self._client._unwrap()
         return thread, Collection(client, self._layout)
 
     put = _blocking(Collection.put)
@@ -862,7 +864,7 @@ class SyncCollection(CollectionParts[T]):
     delete = _blocking(Collection.delete)
     get_item = _blocking(Collection.get_item)
     get_many = _blocking(Collection.get_many)
-    scan = _iterating(Collection.scan)
+    scan = _blocking_iterator(Collection.scan)
     page = _blocking(Collection.page)
 
     if TYPE_CHECKING:
@@ -900,9 +902,9 @@ class SyncCollection(CollectionParts[T]):
         timeout: float | None = None,
     ) -> SyncCollectionWatch[T]:
         """Return an iterator over changes to the collection, optionally restricted to `prefix`."""
-        below = self._layout.below(prefix)
+        full_prefix = self._layout.full_prefix(prefix)
         watch = self._client.watch(
-            prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
+            prefix=full_prefix, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
         )
         return SyncCollectionWatch(watch, self._layout)
 
@@ -910,17 +912,17 @@ class SyncCollection(CollectionParts[T]):
         """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, SyncTransaction):
             raise TypeError(f"within requires a transaction from a blocking client, not {type(txn).__name__}")
-        thread, part = txn._here()
-        return SyncTransactionCollection(thread, TransactionCollection(part, self._layout))
+        thread, wrapped = txn._unwrap()
+        return SyncTransactionCollection(thread, TransactionCollection(wrapped, self._layout))
 
 
-class SyncTransactionCollection(_Part[TransactionCollection[T]]):
+class SyncTransactionCollection(_SyncWrapper[TransactionCollection[T]]):
     """A blocking `TransactionCollection`."""
 
-    put = _noting(TransactionCollection.put)
-    append = _noting(TransactionCollection.append)
-    add = _noting(TransactionCollection.add)
-    delete = _noting(TransactionCollection.delete)
+    put = _delegate(TransactionCollection.put)
+    append = _delegate(TransactionCollection.append)
+    add = _delegate(TransactionCollection.add)
+    delete = _delegate(TransactionCollection.delete)
     get_many = _blocking(TransactionCollection.get_many)
     range = _blocking(TransactionCollection.range)
 
@@ -977,14 +979,14 @@ class SyncCollectionWatch(Generic[T]):
 class DualClient(Client):
     """A `Client` that also works without asyncio: `with` opens it as a `SyncClient`, `async with` as a `Client`."""
 
-    _blocking: SyncClient | None = None
-    _place = ""  # set only for an embedded store
+    _sync_client: SyncClient | None = None
+    _real_path = ""  # set only for an embedded store
 
     def __enter__(self) -> SyncClient:
-        self._blocking = SyncClient(lambda: self, self._place)
-        self._blocking._tracing = self._tracing
-        return self._blocking.__enter__()
+        self._sync_client = SyncClient(lambda: self, self._real_path)
+        self._sync_client._tracing = self._tracing
+        return self._sync_client.__enter__()
 
     def __exit__(self, *_: object) -> None:
-        assert self._blocking is not None
-        self._blocking.close()
+        assert self._sync_client is not None
+        self._sync_client.close()

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from kvstore.cli.shared.text import as_json, format_bytes, format_key
-from kvstore.client.checks.arguments import lease_of
+from kvstore.client.checks.arguments import resolve_lease
 from kvstore.protocol import model
 
 HELP = """Run several operations as one atomic transaction.
@@ -191,7 +191,7 @@ def _build_operation(spec: _Operation) -> model.Operation:
         return _build_txn(fields)
     arguments = {field: _decode_value(value) for field, value in asdict(fields).items()}
     if "ttl" in arguments:
-        arguments["lease"] = lease_of(arguments["lease"], arguments.pop("ttl"))
+        arguments["lease"] = resolve_lease(arguments["lease"], arguments.pop("ttl"))
     return _OPERATIONS[name](**arguments)
 
 

@@ -16,8 +16,8 @@ async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
     """Raise `KvError` unless a majority responds. No permissions are required."""
     try:
         await client.get(_PROBED_KEY, timeout=timeout)
-    except Refused as refused:
-        if refused.code != "access_denied":  # a denial still counts as a response
+    except Refused as error:
+        if error.code != "access_denied":  # a denial still counts as a response
             raise
 
 

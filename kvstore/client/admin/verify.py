@@ -42,7 +42,7 @@ class ReplicaDigest(Struct, frozen=True):
         return "same" if self.member.client_address else "no client address"
 
 
-class Verified(Struct, frozen=True):
+class VerifyResult(Struct, frozen=True):
     """The outcome of `verify` for each member.
 
     `undecided` means that the replicas differ and the most common contents are tied. The damaged replica cannot be
@@ -71,113 +71,115 @@ class _Page(Struct, frozen=True):
 _Pages = tuple[_Page, ...]
 
 
-async def verify(client: Client, progress: Progress = lambda done, all: None) -> Verified:
+async def verify(client: Client, progress: Progress = lambda done, total: None) -> VerifyResult:
     """Compare the records of all replicas at one revision.
 
     Each replica hashes its own records page by page while it keeps serving requests. Unreachable members are reported
     in the result. Raises `KvError` if the current revision cannot be read.
     """
-    counted = await client.range(prefix=b"", count_only=True)
-    revision = counted.revision
+    count_result = await client.range(prefix=b"", count_only=True)
+    revision = count_result.revision
     members = (await newest_status(client)).members
-    asked = [member for member in members if member.client_address]
-    total = counted.count * len(asked)
+    addressable = [member for member in members if member.client_address]
+    total = count_result.count * len(addressable)
     done = 0
 
-    def page_done(count: int) -> None:
+    def on_page(count: int) -> None:
         nonlocal done
         done += count
         progress(done, total)
 
-    responses = await asyncio.gather(*(_replica(client, member, revision, page_done) for member in asked))
-    found = {member.name: response for member, response in zip(asked, responses, strict=True)}
+    responses = await asyncio.gather(*(_digest_replica(client, member, revision, on_page) for member in addressable))
+    pages_by_name = {member.name: response for member, response in zip(addressable, responses, strict=True)}
     # Distinct contents with their replica counts, most common first.
-    held = Counter(pages for pages in found.values() if not isinstance(pages, KvError)).most_common()
-    undecided = len(held) > 1 and held[0][1] == held[1][1]
+    variants = Counter(pages for pages in pages_by_name.values() if not isinstance(pages, KvError)).most_common()
+    undecided = len(variants) > 1 and variants[0][1] == variants[1][1]
 
-    async def compared(member: Member) -> ReplicaDigest:
-        pages = found.get(member.name)
+    async def compare_replica(member: Member) -> ReplicaDigest:
+        pages = pages_by_name.get(member.name)
         if pages is None or isinstance(pages, KvError):
             return ReplicaDigest(member, error=pages)
-        hashed = PagedHash()
+        hasher = PagedHash()
         for page in pages:
-            hashed.add_page(page.digest, page.count)
-        if pages == held[0][0] and not undecided:
-            return ReplicaDigest(member, hashed.digest(), hashed.count)
-        theirs = held[1][0] if pages == held[0][0] else held[0][0]
-        others = [other for other in asked if found[other.name] == theirs]
-        since = await _differs_since(client, (member, pages), (others, theirs), revision)
+            hasher.add_page(page.digest, page.count)
+        if pages == variants[0][0] and not undecided:
+            return ReplicaDigest(member, hasher.digest(), hasher.count)
+        reference_pages = variants[1][0] if pages == variants[0][0] else variants[0][0]
+        others = [other for other in addressable if pages_by_name[other.name] == reference_pages]
+        since = await _find_divergence(client, (member, pages), (others, reference_pages), revision)
         error = since if isinstance(since, KvError) else None
-        known = 0 if isinstance(since, KvError) else since
-        return ReplicaDigest(member, hashed.digest(), hashed.count, True, known, error)
+        first_revision = 0 if isinstance(since, KvError) else since
+        return ReplicaDigest(member, hasher.digest(), hasher.count, True, first_revision, error)
 
-    return Verified(revision, tuple([await compared(member) for member in members]), undecided)
+    return VerifyResult(revision, tuple([await compare_replica(member) for member in members]), undecided)
 
 
-async def _replica(client: Client, member: Member, revision: int, done: Callable[[int], None]) -> _Pages | KvError:
+async def _digest_replica(
+    client: Client, member: Member, revision: int, on_page: Callable[[int], None]
+) -> _Pages | KvError:
     try:
         await member_status(client, member)
         # An empty store has no revision to hash.
-        return await _pages(client, member, revision, done=done) if revision else ()
+        return await _digest_pages(client, member, revision, on_page=on_page) if revision else ()
     except KvError as error:
         return error
 
 
-async def _pages(
+async def _digest_pages(
     client: Client,
     member: Member,
     revision: int,
     start: bytes = b"",
     end: bytes = b"",
-    done: Callable[[int], None] = lambda count: None,
+    on_page: Callable[[int], None] = lambda count: None,
 ) -> _Pages:
     pages: list[_Page] = []
     while True:
         page = await client.digest(start, end, revision=revision, address=member.client_address)
         pages.append(_Page(start, page.last, page.digest, page.count))
-        done(page.count)
+        on_page(page.count)
         start = key_after(page.last) if page.last else b""
         if not start:  # also empty after the largest possible key
             return tuple(pages)
 
 
-async def _differs_since(
-    client: Client, own: tuple[Member, _Pages], others: tuple[list[Member], _Pages], revision: int
+async def _find_divergence(
+    client: Client, replica: tuple[Member, _Pages], others: tuple[list[Member], _Pages], revision: int
 ) -> int | KvError:
     """Bisect for the first uncompacted revision at which `replica` differs from `others`, which are identical.
 
     Only the first differing page is compared. Returns 0 if all of `others` become unreachable, or the error if
     `replica` does.
     """
-    member, good = own[0], list(others[0])
+    member, references = replica[0], list(others[0])
     # A difference can shift the boundaries of all later pages, so use only the first differing pair and the union of
     # their ranges. At an older revision, that range may span several pages.
-    ours, theirs = next(pair for pair in zip(own[1], others[1], strict=False) if pair[0] != pair[1])
+    ours, theirs = next(pair for pair in zip(replica[1], others[1], strict=False) if pair[0] != pair[1])
     start = ours.start
     end = key_after(max(ours.last, theirs.last)) if ours.last and theirs.last else b""
 
     async def differs(revision: int) -> bool:
-        pages = await _pages(client, member, revision, start, end)
+        pages = await _digest_pages(client, member, revision, start, end)
         while True:
             try:
-                return await _pages(client, good[0], revision, start, end) != pages
+                return await _digest_pages(client, references[0], revision, start, end) != pages
             except KvError as error:
                 if error.code == "revision_compacted":
                     raise
-                good.pop(0)
-                if not good:
+                references.pop(0)
+                if not references:
                     raise
 
     low, high = 1, revision
     while low < high:
         middle = (low + high) // 2
         try:
-            later = not await differs(middle)
+            diverges_later = not await differs(middle)
         except KvError as error:
             if error.code != "revision_compacted":
-                return error if good else 0
-            later = True  # compacted revisions cannot be compared
-        if later:
+                return error if references else 0
+            diverges_later = True  # compacted revisions cannot be compared
+        if diverges_later:
             low = middle + 1
         else:
             high = middle

@@ -23,7 +23,7 @@ def check_int(name: str, value: object) -> None:
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
 
 
-def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
+def resolve_range(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
     """Return `[start, end)` for explicit bounds or a prefix, defaulting to all keys."""
     if prefix is not None:
         if start or end is not None:
@@ -43,14 +43,14 @@ def default_record(key: Key, default: Value | None) -> Record | None:
     return None if default is None else Record(key_bytes(key), value_bytes(default, "default"), 0, 0, 0)
 
 
-def checked_keys(name: str, keys: Iterable[Key | KeyPart], encode: Callable[[Any], bytes] = key_bytes) -> list[bytes]:
+def encode_keys(name: str, keys: Iterable[Key | KeyPart], encode: Callable[[Any], bytes] = key_bytes) -> list[bytes]:
     """Encode several keys. A single key is rejected, because its characters or parts would be mistaken for keys."""
     if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
         raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
     return [encode(key) for key in keys]
 
 
-def deleted_prefix(prefix: Key) -> bytes:
+def encode_delete_prefix(prefix: Key) -> bytes:
     """Encode a prefix for deletion. An empty prefix is rejected, because it often comes from an unset variable."""
     prefix = key_bytes(prefix, "prefix")
     if not prefix:
@@ -82,7 +82,7 @@ def check_callback_result(name: str, result: object, *, awaited: bool = False) -
         )
 
 
-def checked_timeout(timeout: float) -> float:
+def validate_timeout(timeout: float) -> float:
     """Validate and return a timeout in seconds."""
     _check_number("timeout", timeout)
     if not 0 < timeout <= TIMEOUT_MAX_S:
@@ -94,8 +94,8 @@ def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
     """Validate a lease's TTL and convert it to whole milliseconds."""
     _check_number(name, ttl_s)
     if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
-        least_s, most_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
-        raise ValueError(f"lease TTL must be at least {least_s:g} and at most {most_s:.0f} seconds, not {ttl_s!r}")
+        min_s, max_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
+        raise ValueError(f"lease TTL must be at least {min_s:g} and at most {max_s:.0f} seconds, not {ttl_s!r}")
     return round(ttl_s * 1000)
 
 
@@ -109,7 +109,7 @@ def lease_for(ttl: float) -> int:
     return -ttl_ms(ttl, "ttl")
 
 
-def lease_of(lease: int, ttl: float | None) -> int:
+def resolve_lease(lease: int, ttl: float | None) -> int:
     """Convert the mutually exclusive `lease` and `ttl` arguments to an operation's `lease` field."""
     if type(lease) is not int:
         check_int("lease", lease)
@@ -120,7 +120,7 @@ def lease_of(lease: int, ttl: float | None) -> int:
     return lease_for(ttl)
 
 
-def checked_wait(wait_s: float | None) -> float | None:
+def validate_wait(wait_s: float | None) -> float | None:
     """Validate and return a wait in seconds. None means no limit."""
     if wait_s is None:
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 
-class AsyncBlock:
+class AsyncOnlyContext:
     """Base class for context managers that only support `async with`."""
 
     __slots__ = ()

@@ -12,24 +12,24 @@ import weakref
 from typing import Protocol
 
 
-class Forking(Protocol):
-    def _forked(self) -> object:
+class ForkAware(Protocol):
+    def _reset_after_fork(self) -> object:
         """Detach and return all state inherited from the parent. Called in the child."""
 
 
-_forking: weakref.WeakSet[Forking] = weakref.WeakSet()
-_of_the_parent: list[object] = []
+_registered: weakref.WeakSet[ForkAware] = weakref.WeakSet()
+_inherited_state: list[object] = []
 
 
-def tell_of_forks(owner: Forking) -> None:
+def register_for_forks(owner: ForkAware) -> None:
     """Arrange for `owner._reset_after_fork()` to be called in every future child process."""
-    _forking.add(owner)
+    _registered.add(owner)
 
 
-def _in_child() -> None:
-    for owner in tuple(_forking):
-        _of_the_parent.append(owner._forked())
+def _after_fork_in_child() -> None:
+    for owner in tuple(_registered):
+        _inherited_state.append(owner._reset_after_fork())
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=_after_fork_in_child)

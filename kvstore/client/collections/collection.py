@@ -16,10 +16,10 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar, overload
 
-from kvstore.client.checks.arguments import Level, checked_keys, lease_of
-from kvstore.client.checks.async_with import AsyncBlock
+from kvstore.client.checks.arguments import Level, encode_keys, resolve_lease
+from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.collections.pages import PAGE_RECORDS, Page
-from kvstore.client.collections.values import Values
+from kvstore.client.collections.values import ValueCodec
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import RecordMismatch
@@ -52,7 +52,7 @@ ItemKey = KeyPart | tuple[KeyPart, ...]
 """A key inside a collection: text, bytes, an integer, a UUID, or a tuple of these. `7` and `(7,)` are the same key."""
 
 
-class CollectionCalls(Protocol):
+class CollectionClient(Protocol):
     """The subset of `Client` that a collection uses."""
 
     async def put(
@@ -90,33 +90,33 @@ class Layout(Generic[T]):
     """A collection's prefix, and the encoding of its keys and values."""
 
     def __init__(self, name: ItemKey, kind: object) -> None:
-        self.parts = _parts(name)
+        self.parts = _as_tuple(name)
         if not self.parts or Position in map(type, self.parts):
             raise ValueError(
                 f"the name of a collection must be a string, bytes, an integer or a tuple of these, not {name!r}"
             )
         self.prefix = key_bytes(self.parts, "name")
-        self.values: Values[T] = Values(kind)
+        self.values: ValueCodec[T] = ValueCodec(kind)
 
     def key(self, key: ItemKey) -> bytes:
         if key == ():
             raise ValueError("the key must not be an empty tuple")
-        return self.below(key)
+        return self.full_prefix(key)
 
-    def below(self, prefix: ItemKey) -> bytes:
-        return key_bytes(self.parts + _parts(prefix))
+    def full_prefix(self, prefix: ItemKey) -> bytes:
+        return key_bytes(self.parts + _as_tuple(prefix))
 
-    def encoded(self, key: ItemKey, value: T) -> tuple[bytes, bytes]:
-        whole = self.key(key)
-        return whole, self.values.encode(whole, value)
+    def encode_put(self, key: ItemKey, value: T) -> tuple[bytes, bytes]:
+        full_key = self.key(key)
+        return full_key, self.values.encode(full_key, value)
 
-    def appended(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
-        if Position in map(type, _parts(prefix)):
+    def encode_append(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
+        if Position in map(type, _as_tuple(prefix)):
             raise ValueError("a Position must be the last part of a key: in a prefix, use its revision and its number")
-        whole = self.below(prefix)
-        return whole, self.values.encode(whole, value)
+        full_prefix = self.full_prefix(prefix)
+        return full_prefix, self.values.encode(full_prefix, value)
 
-    def counter(self, key: ItemKey) -> bytes:
+    def counter_key(self, key: ItemKey) -> bytes:
         if self.values.kind is not int:
             raise TypeError(f"add requires a collection of int, not of {self.values.name}")
         return self.key(key)
@@ -125,14 +125,14 @@ class Layout(Generic[T]):
         self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None
     ) -> tuple[bytes, bytes]:
         """Return the key range that satisfies all four filters, clamped to the collection."""
-        low = self.below(prefix)
+        low = self.full_prefix(prefix)
         high = prefix_end(low)
         if start is not None:
-            low = max(low, self.below(start))
+            low = max(low, self.full_prefix(start))
         if after is not None:
-            low = max(low, key_after(self.below(after)))
+            low = max(low, key_after(self.full_prefix(after)))
         if end is not None:
-            high = min(high, self.below(end))
+            high = min(high, self.full_prefix(end))
         return low, max(low, high)
 
     def item_key(self, key: bytes) -> ItemKey:
@@ -147,7 +147,7 @@ class Layout(Generic[T]):
         return None if record is None else self.values.decode(record)
 
 
-def _parts(key: ItemKey) -> tuple[KeyPart, ...]:
+def _as_tuple(key: ItemKey) -> tuple[KeyPart, ...]:
     return key if isinstance(key, tuple) and not isinstance(key, Position) else (key,)
 
 
@@ -248,17 +248,17 @@ class CollectionParts(Generic[T]):
 
     def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
         """Return a `put` as an operation for `txn`."""
-        return Put(*self._layout.encoded(key, value), lease_of(lease, ttl))
+        return Put(*self._layout.encode_put(key, value), resolve_lease(lease, ttl))
 
     def append_op(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> Append:
         """Return an `append` as an operation for `txn`."""
-        return Append(*self._layout.appended(prefix, value), lease_of(lease, ttl))
+        return Append(*self._layout.encode_append(prefix, value), resolve_lease(lease, ttl))
 
     def add_op(
         self: CollectionParts[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> Add:
         """Return an `add` as an operation for `txn`."""
-        return Add(self._layout.counter(key), delta, min, max)
+        return Add(self._layout.counter_key(key), delta, min, max)
 
     def delete_op(self, key: ItemKey) -> Delete:
         """Return a `delete` as an operation for `txn`."""
@@ -280,7 +280,7 @@ class Collection(CollectionParts[T]):
       immediately. An `Item` or a `Change` raises it only when you access `value`, so a loop can continue.
     """
 
-    def __init__(self, client: CollectionCalls, layout: Layout[T]) -> None:
+    def __init__(self, client: CollectionClient, layout: Layout[T]) -> None:
         super().__init__(layout)
         self._client = client
 
@@ -288,14 +288,16 @@ class Collection(CollectionParts[T]):
         self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> PutResult:
         """Set `key` to `value`. With `ttl`, the record expires after that many seconds. Returns the `revision`."""
-        return await self._client.put(*self._layout.encoded(key, value), ttl=ttl, lease=lease, timeout=timeout)
+        return await self._client.put(*self._layout.encode_put(key, value), ttl=ttl, lease=lease, timeout=timeout)
 
     async def append(
         self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> ItemKey:
         """Create a record keyed by `prefix` and a `Position`, and return its key. Keys increase with each commit."""
-        made = await self._client.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease, timeout=timeout)
-        return self._layout.item_key(made.key)
+        result = await self._client.append(
+            *self._layout.encode_append(prefix, value), ttl=ttl, lease=lease, timeout=timeout
+        )
+        return self._layout.item_key(result.key)
 
     async def add(
         self: Collection[int],
@@ -307,7 +309,7 @@ class Collection(CollectionParts[T]):
         timeout: float | None = None,
     ) -> int:
         """Add `delta` to a number in a collection of `int`, and return the sum. A missing key counts as 0."""
-        return (await self._client.add(self._layout.counter(key), delta, min=min, max=max, timeout=timeout)).value
+        return (await self._client.add(self._layout.counter_key(key), delta, min=min, max=max, timeout=timeout)).value
 
     async def delete(self, key: ItemKey, *, timeout: float | None = None) -> bool:
         """Delete one record, and return whether it existed."""
@@ -349,7 +351,7 @@ class Collection(CollectionParts[T]):
 
     async def get_many(self, keys: Iterable[ItemKey], *, timeout: float | None = None) -> list[T | None]:
         """Return the values of `keys` in order, from one snapshot, with `None` for each missing key."""
-        records = await self._client.get_many(checked_keys("keys", keys, self.key), timeout=timeout)
+        records = await self._client.get_many(encode_keys("keys", keys, self.key), timeout=timeout)
         return [self._layout.value(record) for record in records]
 
     async def scan(
@@ -384,8 +386,8 @@ class Collection(CollectionParts[T]):
         timeout: float | None = None,
     ) -> Page[Item[T]]:
         """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page."""
-        below = self._layout.below(prefix)
-        page = await self._client.page(prefix=below, limit=limit, cursor=cursor, reverse=reverse, timeout=timeout)
+        full_prefix = self._layout.full_prefix(prefix)
+        page = await self._client.page(prefix=full_prefix, limit=limit, cursor=cursor, reverse=reverse, timeout=timeout)
         return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
 
     def watch(
@@ -398,9 +400,9 @@ class Collection(CollectionParts[T]):
         timeout: float | None = None,
     ) -> CollectionWatch[T]:
         """Return an iterator over changes to the collection, optionally restricted to `prefix`."""
-        below = self._layout.below(prefix)
+        full_prefix = self._layout.full_prefix(prefix)
         watch = self._client.watch(
-            prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
+            prefix=full_prefix, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
         )
         return CollectionWatch(watch, self._layout)
 
@@ -429,7 +431,7 @@ class TransactionCollection(Generic[T]):
 
     async def get_many(self, keys: Iterable[ItemKey]) -> list[T | None]:
         """Return the values of `keys` in order, with `None` for each missing key."""
-        records = await self._txn.get_many(checked_keys("keys", keys, self._layout.key))
+        records = await self._txn.get_many(encode_keys("keys", keys, self._layout.key))
         return [self._layout.value(record) for record in records]
 
     async def range(
@@ -443,35 +445,35 @@ class TransactionCollection(Generic[T]):
         reverse: bool = False,
     ) -> list[Item[T]]:
         """Return up to `limit` items, or all of them if it is 0. See `Collection.scan` for the filters."""
-        found = await self._txn.range(*self._layout.bounds(prefix, start, after, end), limit=limit, reverse=reverse)
-        return [Item(self._layout, record) for record in found.records]
+        result = await self._txn.range(*self._layout.bounds(prefix, start, after, end), limit=limit, reverse=reverse)
+        return [Item(self._layout, record) for record in result.records]
 
     def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
         """Set `key` to `value` on commit.
 
         Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
         """
-        whole, encoded = self._layout.encoded(key, value)
-        if (record := self._txn._replaced(whole)) is not None:
+        full_key, encoded = self._layout.encode_put(key, value)
+        if (record := self._txn._replaced(full_key)) is not None:
             self._layout.values.check_all_fields_known(record)
-        self._txn.put(whole, encoded, ttl=ttl, lease=lease)
+        self._txn.put(full_key, encoded, ttl=ttl, lease=lease)
 
     def append(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` and a `Position`. See `Transaction.append`."""
-        self._txn.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease)
+        self._txn.append(*self._layout.encode_append(prefix, value), ttl=ttl, lease=lease)
 
     def add(
         self: TransactionCollection[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> None:
         """Add `delta` to a number in a collection of `int` on commit. See `Transaction.add`."""
-        self._txn.add(self._layout.counter(key), delta, min=min, max=max)
+        self._txn.add(self._layout.counter_key(key), delta, min=min, max=max)
 
     def delete(self, key: ItemKey) -> None:
         """Delete one record on commit. A missing key is ignored."""
         self._txn.delete(self._layout.key(key))
 
 
-class CollectionWatch(AsyncBlock, Generic[T]):
+class CollectionWatch(AsyncOnlyContext, Generic[T]):
     """A `Watch` that yields a `Change` for each event. Returned by `Collection.watch`."""
 
     def __init__(self, watch: Watch, layout: Layout[T]) -> None:

@@ -30,10 +30,10 @@ class Page(Struct, Generic[_Item], frozen=True):
     revision: int
 
 
-def cursor_after(prefix: bytes, last: bytes, reverse: bool) -> str:
+def cursor_after(prefix: bytes, last_key: bytes, reverse: bool) -> str:
     """Return the cursor for the page that follows `last_key`."""
-    checksum = zlib.crc32(b"%d %d %b" % (reverse, len(prefix), last)).to_bytes(_CHECKSUM_BYTES)
-    return base64.urlsafe_b64encode(checksum + last[len(prefix) :]).decode().rstrip("=")
+    checksum = zlib.crc32(b"%d %d %b" % (reverse, len(prefix), last_key)).to_bytes(_CHECKSUM_BYTES)
+    return base64.urlsafe_b64encode(checksum + last_key[len(prefix) :]).decode().rstrip("=")
 
 
 def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes, bytes]:
@@ -43,10 +43,10 @@ def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes
     if not cursor:
         return prefix, prefix_end(prefix)
     try:
-        last = prefix + base64.urlsafe_b64decode(cursor[: 2 * KEY_BYTES_MAX] + "==")[_CHECKSUM_BYTES:]
+        last_key = prefix + base64.urlsafe_b64decode(cursor[: 2 * KEY_BYTES_MAX] + "==")[_CHECKSUM_BYTES:]
     except ValueError:
-        last = b""
-    bound = last if reverse else key_after(last)  # as a bound, b"" would mean all keys
-    if not last or not bound or len(last) > KEY_BYTES_MAX or cursor != cursor_after(prefix, last, reverse):
+        last_key = b""
+    bound = last_key if reverse else key_after(last_key)  # as a bound, b"" would mean all keys
+    if not last_key or not bound or len(last_key) > KEY_BYTES_MAX or cursor != cursor_after(prefix, last_key, reverse):
         raise ValueError("invalid cursor for this prefix and order: start again without a cursor")
     return (prefix, bound) if reverse else (bound, prefix_end(prefix))

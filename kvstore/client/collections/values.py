@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 # msgspec errors may quote a megabyte-sized value. They are truncated in the middle, because the field path comes last.
 _REASON_CHARACTERS_MAX = 300
-_PLAIN = msgspec.json.Decoder()
+_UNTYPED_DECODER = msgspec.json.Decoder()
 
 
 def _is_model(kind: object) -> bool:
@@ -42,16 +42,16 @@ def _dump_model(value: Any) -> msgspec.Raw:
     return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True, warnings=False).encode())
 
 
-def _load_model(kind: Any, plain: object) -> object:
+def _load_model(kind: Any, data: object) -> object:
     if not _is_model(kind):
-        return plain  # msgspec reports the mismatch
+        return data  # msgspec reports the mismatch
     try:
-        return kind.model_validate_json(msgspec.json.encode(plain))  # a strict model parses dates only from JSON
+        return kind.model_validate_json(msgspec.json.encode(data))  # a strict model parses dates only from JSON
     except ValueError as error:
         if not hasattr(error, "errors"):
             raise
-        first = error.errors()[0]  # Pydantic's own message spans several lines, and quotes the value
-        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error
+        first_error = error.errors()[0]  # Pydantic's own message spans several lines, and quotes the value
+        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first_error['loc'])))}: {first_error['msg']}") from error
 
 
 def _check_defaults(kind: object) -> None:
@@ -77,7 +77,7 @@ def _check_defaults(kind: object) -> None:
 _encode = msgspec.json.Encoder(enc_hook=_dump_model).encode
 
 
-class Values(Generic[T]):
+class ValueCodec(Generic[T]):
     """Encodes and decodes the values of one type."""
 
     def __init__(self, kind: Any) -> None:
@@ -94,22 +94,22 @@ class Values(Generic[T]):
         """
         try:
             encoded = _encode(value)
-            difference = _difference(value, self._decoder.decode(encoded))
+            difference = _find_difference(value, self._decoder.decode(encoded))
         except TypeError as error:
-            raise TypeError(self._refusal(key, error)) from None
+            raise TypeError(self._error_message(key, error)) from None
         except msgspec.ValidationError as error:
             # The cause may be a non-finite float, which was encoded as `null`. Comparing the value with itself finds
             # those.
-            if (difference := _difference(value, value)) is None:
-                raise TypeError(self._refusal(key, error)) from None
+            if (difference := _find_difference(value, value)) is None:
+                raise TypeError(self._error_message(key, error)) from None
         except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError) as error:
-            raise ValueError(self._refusal(key, error)) from None
+            raise ValueError(self._error_message(key, error)) from None
         if difference is not None:
-            path, given, read = difference
-            if _is_not_finite(given):
-                raise ValueError(self._refusal(key, f"`${path}` is {given}, which JSON cannot represent"))
-            reason = f"`${path}` is {reprlib.repr(given)}, and would be read back as {reprlib.repr(read)}"
-            raise (ValueError if type(given) is type(read) else TypeError)(self._refusal(key, reason))
+            path, original, decoded = difference
+            if _is_not_finite(original):
+                raise ValueError(self._error_message(key, f"`${path}` is {original}, which JSON cannot represent"))
+            reason = f"`${path}` is {reprlib.repr(original)}, and would be read back as {reprlib.repr(decoded)}"
+            raise (ValueError if type(original) is type(decoded) else TypeError)(self._error_message(key, reason))
         return encoded
 
     def decode(self, record: Record) -> T:
@@ -118,7 +118,7 @@ class Values(Generic[T]):
             return self._decoder.decode(record.value)
         except Exception as error:  # a `__post_init__` may raise anything
             raise RecordMismatch(
-                f"the record {show_key(record.key)} does not match the type {self.name}: {_short(error)}; overwrite "
+                f"the record {show_key(record.key)} does not match the type {self.name}: {_truncate(error)}; overwrite "
                 "it, delete it, or change the type",
                 key=record.key,
             ) from error
@@ -129,77 +129,81 @@ class Values(Generic[T]):
         Null fields are ignored, as are records that cannot be decoded at all, because reading those already raises.
         """
         try:
-            again = _encode(self.decode(record))
+            reencoded = _encode(self.decode(record))
         except RecordMismatch:
             return
-        if again != record.value and (path := _lost(_PLAIN.decode(record.value), _PLAIN.decode(again))):
+        if reencoded != record.value and (
+            path := _find_dropped_field(_UNTYPED_DECODER.decode(record.value), _UNTYPED_DECODER.decode(reencoded))
+        ):
             raise RecordMismatch(
-                f"the record {show_key(record.key)} has the field `${_short(path)}`, which the type {self.name} would "
+                f"the record {show_key(record.key)} has the field `${_truncate(path)}`, which the type {self.name} would "
                 "lose; add the field to the type, or delete the record before the put",
                 key=record.key,
             )
 
-    def _refusal(self, key: bytes, reason: object) -> str:
-        return f"the value for {show_key(key)} cannot be stored as {self.name}: {_short(reason)}"
+    def _error_message(self, key: bytes, reason: object) -> str:
+        return f"the value for {show_key(key)} cannot be stored as {self.name}: {_truncate(reason)}"
 
 
-def _short(reason: object) -> str:
+def _truncate(reason: object) -> str:
     text, half = str(reason) or type(reason).__name__, _REASON_CHARACTERS_MAX // 2
     return text if len(text) <= _REASON_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
 
 
-def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
+def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] | None:
     """Return the path of the first difference and both values at that path, or None.
 
     `==` is not enough, because a class may compare only some of its fields, and a tuple may be decoded as a list.
     """
-    kind = type(given)
+    kind = type(original)
     parts: Iterable[tuple[object, Any, Any]]
     if kind is str or kind is int:  # fast path
-        return None if given == read else ("", given, read)
-    if isinstance(given, (list, tuple)) and isinstance(read, (list, tuple)) and len(given) == len(read):
-        step, parts = "[{!r}]", zip(range(len(given)), given, read, strict=True)
-    elif isinstance(given, dict) and isinstance(read, dict) and given.keys() == read.keys():
-        step, parts = "[{!r}]", ((name, part, read[name]) for name, part in given.items())
-    elif isinstance(given, (set, frozenset)) and given == read:
-        equal_to = {part: part for part in read}
-        step, parts = "[{!r}]", ((part, part, equal_to[part]) for part in given)
-    elif (fields := _fields(given)) is not None and (kind is type(read) or given == read):
-        read_fields = _fields(read) or {}
-        if fields.keys() != read_fields.keys():  # a subclass that compares equal to its base class
-            return "", given, read
-        step, parts = ".{}", ((name, part, read_fields[name]) for name, part in fields.items())
-    elif isinstance(given, datetime) and isinstance(read, datetime) and given.isoformat() == read.isoformat():
+        return None if original == decoded else ("", original, decoded)
+    if isinstance(original, (list, tuple)) and isinstance(decoded, (list, tuple)) and len(original) == len(decoded):
+        path_format, parts = "[{!r}]", zip(range(len(original)), original, decoded, strict=True)
+    elif isinstance(original, dict) and isinstance(decoded, dict) and original.keys() == decoded.keys():
+        path_format, parts = "[{!r}]", ((name, part, decoded[name]) for name, part in original.items())
+    elif isinstance(original, (set, frozenset)) and original == decoded:
+        counterparts = {part: part for part in decoded}
+        path_format, parts = "[{!r}]", ((part, part, counterparts[part]) for part in original)
+    elif (fields := _fields(original)) is not None and (kind is type(decoded) or original == decoded):
+        decoded_fields = _fields(decoded) or {}
+        if fields.keys() != decoded_fields.keys():  # a subclass that compares equal to its base class
+            return "", original, decoded
+        path_format, parts = ".{}", ((name, part, decoded_fields[name]) for name, part in fields.items())
+    elif (
+        isinstance(original, datetime) and isinstance(decoded, datetime) and original.isoformat() == decoded.isoformat()
+    ):
         return None  # an ambiguous local time (DST fold) never compares equal across time zones
     else:
-        return None if given == read and not _is_not_finite(given) else ("", given, read)
-    for name, given_part, read_part in parts:
-        if (found := _difference(given_part, read_part)) is not None:
-            return step.format(name) + found[0], found[1], found[2]
+        return None if original == decoded and not _is_not_finite(original) else ("", original, decoded)
+    for name, original_part, decoded_part in parts:
+        if (difference := _find_difference(original_part, decoded_part)) is not None:
+            return path_format.format(name) + difference[0], difference[1], difference[2]
     return None
 
 
-def _lost(stored: object, again: object) -> str:
+def _find_dropped_field(stored: object, reencoded: object) -> str:
     """Return the path of the first non-null field in `stored` that `reencoded` lacks, or an empty string."""
-    if isinstance(stored, dict) and isinstance(again, dict):
+    if isinstance(stored, dict) and isinstance(reencoded, dict):
         for name, part in stored.items():
-            if name not in again and part is not None:
+            if name not in reencoded and part is not None:
                 return f".{name}"
-            if path := _lost(part, again.get(name)):
+            if path := _find_dropped_field(part, reencoded.get(name)):
                 return f".{name}{path}"
-    elif isinstance(stored, list) and isinstance(again, list) and again:
+    elif isinstance(stored, list) and isinstance(reencoded, list) and reencoded:
         # A set merges elements that differ only in an unknown field, and its order varies between processes.
-        for at, part in enumerate(stored):
-            if path := _lost(part, again[min(at, len(again) - 1)]):
-                return "" if _sorted(stored) == _sorted(again) else f"[{at}]{path}"
+        for index, part in enumerate(stored):
+            if path := _find_dropped_field(part, reencoded[min(index, len(reencoded) - 1)]):
+                return "" if _canonicalize(stored) == _canonicalize(reencoded) else f"[{index}]{path}"
     return ""
 
 
-def _sorted(plain: object) -> object:
+def _canonicalize(data: object) -> object:
     """Return decoded JSON with all its arrays and objects in a canonical order."""
-    if isinstance(plain, dict):
-        return {name: _sorted(plain[name]) for name in sorted(plain)}
-    return sorted(map(_sorted, plain), key=repr) if isinstance(plain, list) else plain
+    if isinstance(data, dict):
+        return {name: _canonicalize(data[name]) for name in sorted(data)}
+    return sorted(map(_canonicalize, data), key=repr) if isinstance(data, list) else data
 
 
 def _is_not_finite(value: object) -> bool:

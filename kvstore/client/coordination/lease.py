@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Protocol
 
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms
-from kvstore.client.checks.async_with import AsyncBlock
+from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 from kvstore.system.cancellation import clean_up
@@ -33,18 +33,18 @@ from kvstore.system.cancellation import clean_up
 # 0.01 %.
 LOG_TIME_RATE = 1.021
 # With three renewals per TTL, one can be missed with a third of the TTL to spare.
-KEEPS_PER_TTL = 3
+RENEWALS_PER_TTL = 3
 # A failed keep-alive is retried after a tenth of the renewal interval.
-RETRIES_PER_KEEP = 10
+RETRIES_PER_RENEWAL = 10
 
-_BLOCKED = (
+_LOOP_BLOCKED_WARNING = (
     "the event loop was blocked for %.0f s, so lease %d was not renewed and may have expired; run blocking code with "
     "`await asyncio.to_thread(...)`"
 )
 _log = logging.getLogger("kvstore")
 
 
-class LeaseCalls(Protocol):
+class LeaseClient(Protocol):
     """The subset of `Client` that a lease uses."""
 
     async def grant_lease(self, ttl_s: float, *, lease: int = 0, timeout: float | None = None) -> LeaseResult: ...
@@ -52,18 +52,18 @@ class LeaseCalls(Protocol):
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult: ...
 
 
-class Lease(AsyncBlock):
+class Lease(AsyncOnlyContext):
     """A lease that is renewed while a block runs, returned by `Client.lease`. Attach records with `lease=lease.id`."""
 
-    def __init__(self, calls: LeaseCalls, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
+    def __init__(self, calls: LeaseClient, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
         ttl_ms(ttl_s)  # validates the TTL
         if on_lost is not None:
             check_callback("on_lost", on_lost)
-        self._calls = calls
+        self._client = calls
         self._ttl_s = ttl_s
         self._on_lost = on_lost
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._kept_at = 0.0  # when the last successful keep-alive was sent
+        self._renewed_at = 0.0  # when the last successful keep-alive was sent
         self._valid_until = 0.0
         self._task: asyncio.Task[None] | None = None
         self._id = 0
@@ -96,9 +96,9 @@ class Lease(AsyncBlock):
         if self._task is not None and not self._task.done():
             raise RuntimeError("this lease is already in use; create a new one")
         self._loop = asyncio.get_running_loop()
-        granted = await self._sent(self._calls.grant_lease(self._ttl_s))
+        granted = await self._track_validity(self._client.grant_lease(self._ttl_s))
         self._id = granted.lease
-        self._task = self._loop.create_task(self._keep())
+        self._task = self._loop.create_task(self._keep_alive())
         return self
 
     async def __aexit__(
@@ -107,22 +107,22 @@ class Lease(AsyncBlock):
         """Revoke the lease and delete its records. If the store cannot be reached, the lease expires later."""
         assert self._task is not None
         if kind is GeneratorExit and not _is_loop_running():
-            self._drop()
+            self._abandon()
             return
         self._task.cancel()
         await clean_up(self._revoke(self._task, error))
 
-    async def _revoke(self, keeping: asyncio.Task[None], error: BaseException | None) -> None:
-        await asyncio.wait([keeping])
+    async def _revoke(self, renewal_task: asyncio.Task[None], error: BaseException | None) -> None:
+        await asyncio.wait([renewal_task])
         was_valid, self._valid_until = not self.lost, 0.0
         if was_valid:
             try:
-                await self._calls.revoke_lease(self.id)
-            except KvError as failed:
-                if failed.code != "lease_not_found" and error is None:
+                await self._client.revoke_lease(self.id)
+            except KvError as revoke_error:
+                if revoke_error.code != "lease_not_found" and error is None:
                     raise
 
-    def _drop(self) -> None:
+    def _abandon(self) -> None:
         """Stop renewing the lease and let it expire.
 
         This is for coroutines closed by the garbage collector, which cannot await a revocation.
@@ -137,68 +137,68 @@ class Lease(AsyncBlock):
         """Take over an existing lease and renew it once."""
         self._loop = asyncio.get_running_loop()
         self._id = lease
-        kept = await self._sent(self._calls.keep_lease(lease))
-        self._ttl_s = kept.ttl_ms / 1000
-        return kept
+        result = await self._track_validity(self._client.keep_lease(lease))
+        self._ttl_s = result.ttl_ms / 1000
+        return result
 
-    async def _sent(self, call: Awaitable[LeaseResult]) -> LeaseResult:
+    async def _track_validity(self, call: Awaitable[LeaseResult]) -> LeaseResult:
         assert self._loop is not None
         sent_at = self._loop.time()
         result = await call
-        self._kept_at = sent_at
+        self._renewed_at = sent_at
         self._valid_until = sent_at + result.ttl_ms / 1000 / LOG_TIME_RATE
         return result
 
-    async def _again(self) -> LeaseResult:
+    async def _renew_when_due(self) -> LeaseResult:
         """Wait until the next keep-alive is due, and retry it until it succeeds.
 
         Raises `Refused` if the store rejects it, or `Unavailable` (`timeout`) if no attempt succeeds within the TTL.
         """
         assert self._loop is not None
-        every_s = self._ttl_s / KEEPS_PER_TTL
-        last = ""
-        self._name_blocking_code(self._kept_at + every_s)
+        interval_s = self._ttl_s / RENEWALS_PER_TTL
+        last_error = ""
+        self._warn_if_loop_blocked(self._renewed_at + interval_s)
         while not self.lost:
             now = self._loop.time()
-            due = max(self._kept_at + every_s, now + every_s / RETRIES_PER_KEEP)
+            due = max(self._renewed_at + interval_s, now + interval_s / RETRIES_PER_RENEWAL)
             await asyncio.sleep(due - now)
-            self._name_blocking_code(due)
-            timeout_s = min(max(every_s, self.valid_for_s), TIMEOUT_MAX_S)
+            self._warn_if_loop_blocked(due)
+            timeout_s = min(max(interval_s, self.valid_for_s), TIMEOUT_MAX_S)
             try:
-                return await self._sent(self._calls.keep_lease(self.id, timeout=timeout_s))
+                return await self._track_validity(self._client.keep_lease(self.id, timeout=timeout_s))
             except Refused:
                 self._valid_until = 0.0  # revoked or expired
                 raise
             except KvError as error:
-                last = f" (last error: {error})"  # keep retrying until the TTL runs out
-        silence = f"no keep-alive for lease {self.id} succeeded within its TTL of {self._ttl_s:g} s"
-        raise Unavailable(f"{silence}, so it may have expired{last}", code="timeout")
+                last_error = f" (last error: {error})"  # keep retrying until the TTL runs out
+        message = f"no keep-alive for lease {self.id} succeeded within its TTL of {self._ttl_s:g} s"
+        raise Unavailable(f"{message}, so it may have expired{last_error}", code="timeout")
 
-    def _name_blocking_code(self, due: float) -> None:
+    def _warn_if_loop_blocked(self, due: float) -> None:
         """Log a warning if the lease was lost while the event loop was blocked well past `due`."""
         assert self._loop is not None
         late_s = self._loop.time() - due
-        if self.lost and late_s > self._ttl_s / KEEPS_PER_TTL:
-            _log.warning(_BLOCKED, late_s, self.id)
+        if self.lost and late_s > self._ttl_s / RENEWALS_PER_TTL:
+            _log.warning(_LOOP_BLOCKED_WARNING, late_s, self.id)
 
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         with contextlib.suppress(KvError):
             while True:
-                await self._again()
+                await self._renew_when_due()
         if self._on_lost is not None:
             self._on_lost()
 
 
-async def keep_alive(calls: LeaseCalls, lease: int) -> AsyncIterator[LeaseResult]:
+async def keep_alive(client: LeaseClient, lease: int) -> AsyncIterator[LeaseResult]:
     """Keep an existing lease alive while the caller iterates, yielding each response.
 
     The first keep-alive is sent immediately, and any error from it is raised. After that, this raises only when the
     lease is lost: `Refused` from the store, or `Unavailable` (`timeout`) if no keep-alive succeeds within the TTL.
     """
-    kept = Lease(calls, LEASE_TTL_MS_MIN / 1000, None)
-    yield await kept._adopt(lease)
+    handle = Lease(client, LEASE_TTL_MS_MIN / 1000, None)
+    yield await handle._adopt(lease)
     while True:
-        yield await kept._again()
+        yield await handle._renew_when_due()
 
 
 def _is_loop_running() -> bool:

@@ -35,9 +35,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, checked_wait, ttl_ms
-from kvstore.client.checks.async_with import AsyncBlock
-from kvstore.client.coordination.lease import Lease, LeaseCalls
+from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
+from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import Key, Value, key_bytes, show_key, value_bytes
@@ -60,15 +60,15 @@ _T = TypeVar("_T")
 # Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
 # Shared by locks and elections.
-LOCKS = b"_lock/"
+LOCKS_PREFIX = b"_lock/"
 # A waiter tracks several predecessors, so that it knows which to watch next when one gives up.
-_KNOWN_BEFORE = 8
-_AGAIN_S = 0.5
+_TRACKED_PREDECESSORS = 8
+_READ_RETRY_DELAY_S = 0.5
 
 _log = logging.getLogger("kvstore")
 
 
-class LockCalls(LeaseCalls, Protocol):
+class LockClient(LeaseClient, Protocol):
     """The subset of `Client` that a lock uses."""
 
     async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
@@ -82,20 +82,20 @@ class LockCalls(LeaseCalls, Protocol):
 
 def lock_prefix(name: Key) -> bytes:
     """Return the key prefix for a lock's holder and waiters. Raises `ValueError` if the name is invalid."""
-    text = key_bytes(name, "name")
-    if text and isinstance(name, tuple):
-        text = show_key(text).encode()  # encoded tuples contain NULs
-    if not text or b"\x00" in text:
+    raw_name = key_bytes(name, "name")
+    if raw_name and isinstance(name, tuple):
+        raw_name = show_key(raw_name).encode()  # encoded tuples contain NULs
+    if not raw_name or b"\x00" in raw_name:
         raise ValueError("a lock's name must not be empty, and must not contain a NUL")
-    return LOCKS + text + b"\x00"  # the NUL separates the lock "a" from the lock "ab"
+    return LOCKS_PREFIX + raw_name + b"\x00"  # the NUL separates the lock "a" from the lock "ab"
 
 
-class Lock(AsyncBlock):
+class Lock(AsyncOnlyContext):
     """A reusable lock for `async with`, returned by `Client.lock` or `Election.campaign`."""
 
     def __init__(
         self,
-        client: LockCalls,
+        client: LockClient,
         name: Key,
         value: Value,
         ttl_s: float,
@@ -108,7 +108,7 @@ class Lock(AsyncBlock):
         self._value = value_bytes(value)
         ttl_ms(ttl_s)  # validates the TTL
         self._ttl_s = ttl_s
-        self._wait_s = checked_wait(wait_s)
+        self._wait_s = validate_wait(wait_s)
         if on_lost is not None:
             check_callback("on_lost", on_lost)
         self._on_lost = on_lost
@@ -144,7 +144,7 @@ class Lock(AsyncBlock):
     async def __aenter__(self) -> Lock:
         if self._lease is not None:
             raise RuntimeError("this lock is already in use; create a new one")
-        self._lease = Lease(self._client, self._ttl_s, self._lost)
+        self._lease = Lease(self._client, self._ttl_s, self._on_lease_lost)
         try:
             await self._lease.__aenter__()
         except BaseException:
@@ -153,7 +153,7 @@ class Lock(AsyncBlock):
         try:
             await self._acquire(self._lease)
         except GeneratorExit:
-            self._lease._drop()
+            self._lease._abandon()
             self._lease = None
             raise
         except BaseException as error:
@@ -171,11 +171,11 @@ class Lock(AsyncBlock):
         assert lease is not None
         try:
             await lease.__aexit__(kind, error, trace)
-        except KvError as failed:
-            text = "lock %r was not released; it expires with its lease, within %g s: %s"
-            _log.warning(text, self._name, lease.ttl_s, failed)
+        except KvError as release_error:
+            message = "lock %r was not released; it expires with its lease, within %g s: %s"
+            _log.warning(message, self._name, lease.ttl_s, release_error)
 
-    def _lost(self) -> None:
+    def _on_lease_lost(self) -> None:
         if self.token and self._on_lost is not None:
             self._on_lost()
         elif self.token:
@@ -184,20 +184,20 @@ class Lock(AsyncBlock):
             )
 
     async def _acquire(self, lease: Lease) -> None:
-        kv, patience = self._client, _Patience(lease, self._wait_s)
+        kv, waiter = self._client, _Waiter(lease, self._wait_s)
         self.key = self._prefix + b"%016x" % lease.id
         put = Put(self.key, self._value, lease.id)
-        asked = await kv.txn(success=[self._queue(_KNOWN_BEFORE, newest_first=True), put])
-        place, revision = asked.revision, asked.revision
-        before = [record.key for record in asked.ranges[0].records]
-        while before:
-            await patience.change(kv.watch(before[0], from_revision=revision + 1, puts=False))
-            before, revision = await self._look(before, place, patience)
+        result = await kv.txn(success=[self._contenders_range(_TRACKED_PREDECESSORS, newest_first=True), put])
+        token, revision = result.revision, result.revision
+        predecessors = [record.key for record in result.ranges[0].records]
+        while predecessors:
+            await waiter.wait_for_change(kv.watch(predecessors[0], from_revision=revision + 1, puts=False))
+            predecessors, revision = await self._look(predecessors, token, waiter)
         if lease.lost:
-            raise _lost_in_line()
-        self.token = place
+            raise _lock_lost_error()
+        self.token = token
 
-    def _queue(self, limit: int, *, newest_first: bool = False) -> Range:
+    def _contenders_range(self, limit: int, *, newest_first: bool = False) -> Range:
         """Build a request for the keys of the holder and the waiters, sorted by arrival."""
         return Range(
             self._prefix,
@@ -208,24 +208,24 @@ class Lock(AsyncBlock):
             sort=SortBy.CREATE_REVISION,
         )
 
-    async def _look(self, known: list[bytes], place: int, patience: _Patience) -> tuple[list[bytes], int]:
+    async def _look(self, predecessors: list[bytes], token: int, waiter: _Waiter) -> tuple[list[bytes], int]:
         """Return the `predecessors` that still exist, nearest first, and the revision of the read.
 
         If none remain, the list contains the holder's key, or is empty if this client is the holder. Raises
         `Unavailable` (`lock_lost`, `lock_held`).
         """
-        looks = [Range(self.key), self._queue(1), *(Range(key, keys_only=True) for key in known)]
-        seen = await patience.read(lambda timeout_s: self._client.txn(success=looks, timeout=timeout_s))
-        mine, first, *others = (result.records for result in seen.ranges)
-        if not mine or not first:
-            raise _lost_in_line()
-        if first[0].key == self.key:
-            return [], seen.revision
-        left = [record.key for records in others for record in records if record.create_revision < place]
-        return left or [first[0].key], seen.revision
+        reads = [Range(self.key), self._contenders_range(1), *(Range(key, keys_only=True) for key in predecessors)]
+        response = await waiter.read(lambda timeout_s: self._client.txn(success=reads, timeout=timeout_s))
+        own, holder, *others = (result.records for result in response.ranges)
+        if not own or not holder:
+            raise _lock_lost_error()
+        if holder[0].key == self.key:
+            return [], response.revision
+        remaining = [record.key for records in others for record in records if record.create_revision < token]
+        return remaining or [holder[0].key], response.revision
 
 
-class _Patience:
+class _Waiter:
     """Retries reads and waits for changes until `wait_s` elapses or the lease is lost.
 
     Its methods then raise `Unavailable`, with the code `lock_held` or `lock_lost` respectively. Election observers have
@@ -236,31 +236,31 @@ class _Patience:
         self._loop = asyncio.get_running_loop()
         self._lease = lease
         self._wait_s = wait_s
-        self._until = math.inf if wait_s is None else self._loop.time() + wait_s
-        self._trouble = ""  # empty unless the last read failed
+        self._deadline = math.inf if wait_s is None else self._loop.time() + wait_s
+        self._error_detail = ""  # empty unless the last read failed
 
-    async def read(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
+    async def read(self, send_read: Callable[[float], Awaitable[_T]]) -> _T:
         """Return the result of `send_read(timeout_s)`, retrying while the store is unavailable."""
         while True:
-            left_s = self._left_s()
+            remaining_s = self._remaining_s()
             try:
-                response = await ask(left_s)
+                response = await send_read(remaining_s)
             except Unavailable as error:
                 if error.code == "closed":
                     raise
-                self._trouble = f" (the store is unavailable: {error})"
-                await asyncio.sleep(_AGAIN_S)
+                self._error_detail = f" (the store is unavailable: {error})"
+                await asyncio.sleep(_READ_RETRY_DELAY_S)
             else:
-                self._trouble = ""
+                self._error_detail = ""
                 return response
 
-    async def change(self, watch: Watch) -> None:
+    async def wait_for_change(self, watch: Watch) -> None:
         """Wait for an event, then close the watch. May return spuriously, so the caller must read again."""
         try:
             while True:
-                left_s = self._left_s()
+                remaining_s = self._remaining_s()
                 try:
-                    async with asyncio.timeout(left_s):
+                    async with asyncio.timeout(remaining_s):
                         await anext(watch)
                     return
                 except TimeoutError:
@@ -273,29 +273,27 @@ class _Patience:
         finally:
             await watch.close()
 
-    def _left_s(self) -> float:
+    def _remaining_s(self) -> float:
         """Return the timeout for the next call."""
-        left_s = self._until - self._loop.time()
-        if left_s <= 0.0:
-            message = (
-                f"another client holds this lock or is next in line; gave up after {self._wait_s:g} s{self._trouble}"
-            )
+        remaining_s = self._deadline - self._loop.time()
+        if remaining_s <= 0.0:
+            message = f"another client holds this lock or is next in line; gave up after {self._wait_s:g} s{self._error_detail}"
             raise Unavailable(message, code="lock_held")
         if self._lease is not None:
-            left_s = min(left_s, self._lease.valid_for_s)
-            if left_s == 0.0:
-                raise _lost_in_line(self._trouble)
-        return min(left_s, TIMEOUT_MAX_S)
+            remaining_s = min(remaining_s, self._lease.valid_for_s)
+            if remaining_s == 0.0:
+                raise _lock_lost_error(self._error_detail)
+        return min(remaining_s, TIMEOUT_MAX_S)
 
 
-def _lost_in_line(trouble: str = "") -> Unavailable:
-    return Unavailable(f"this client's lease expired while it was waiting for the lock{trouble}", code="lock_lost")
+def _lock_lost_error(detail: str = "") -> Unavailable:
+    return Unavailable(f"this client's lease expired while it was waiting for the lock{detail}", code="lock_lost")
 
 
 class Election:
     """An election: a lock whose holder publishes a value. Returned by `Client.election`."""
 
-    def __init__(self, client: LockCalls, name: Key) -> None:
+    def __init__(self, client: LockClient, name: Key) -> None:
         self._client = client
         self._name = name
         self._prefix = lock_prefix(name)
@@ -319,7 +317,7 @@ class Election:
 
     async def leader(self, *, timeout: float | None = None) -> Record | None:
         """Return the current leader's record, containing the value passed to `campaign`, or `None`."""
-        return _first(await self._look(timeout))
+        return _first_record(await self._look(timeout))
 
     async def observe(self) -> AsyncIterator[Record | None]:
         """Yield the current leader, then each new one. `None` means that there is no leader.
@@ -327,23 +325,23 @@ class Election:
         Leaders are reported in order, but a short-lived one may be skipped. The iterator waits while the cluster lacks
         a quorum, so the last leader that it reported may be out of date.
         """
-        patience = _Patience()
-        known: int | None = None
+        waiter = _Waiter()
+        last_token: int | None = None
         while True:
-            found = await patience.read(self._look)
-            leader = _first(found)
-            current = leader.create_revision if leader is not None else 0
-            if current != known:
-                known = current
+            result = await waiter.read(self._look)
+            leader = _first_record(result)
+            token = leader.create_revision if leader is not None else 0
+            if token != last_token:
+                last_token = token
                 yield leader
-            await patience.change(self._client.watch(prefix=self._prefix, from_revision=found.revision + 1))
+            await waiter.wait_for_change(self._client.watch(prefix=self._prefix, from_revision=result.revision + 1))
 
     async def _look(self, timeout_s: float | None) -> RangeResult:
         return await self._client.range(prefix=self._prefix, sort=SortBy.CREATE_REVISION, limit=1, timeout=timeout_s)
 
 
-def _first(found: RangeResult) -> Record | None:
-    return found.records[0] if found.records else None
+def _first_record(result: RangeResult) -> Record | None:
+    return result.records[0] if result.records else None
 
 
 __all__ = ["LOCKS_PREFIX", "LOCK_TTL_S", "Election", "Lock", "lock_prefix"]

@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Callable
 
 from msgspec import Struct
 
-from kvstore.client.checks.async_with import AsyncBlock
+from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.transport.call import BACKOFF_MAX_S, BACKOFF_MIN_S
 from kvstore.client.transport.pool import Link, Pool, Route
 from kvstore.protocol.codec import (
@@ -49,7 +49,7 @@ WINDOW_BYTES = 1024 * 1024
 REVISION_BYTES_MAX = 128 * 1024 * 1024
 
 
-class What(Struct, frozen=True):
+class WatchOptions(Struct, frozen=True):
     start: bytes
     end: bytes | None
     from_revision: int
@@ -67,16 +67,16 @@ class Stream:
         self,
         loop: asyncio.AbstractEventLoop,
         pool: Pool,
-        chance: random.Random,
-        what: What,
+        rng: random.Random,
+        options: WatchOptions,
         timeout_s: float,
-        ended: Callable[[Stream], None],
+        on_end: Callable[[Stream], None],
     ) -> None:
         self.loop = loop
-        self._ended = ended
+        self._on_end = on_end
         self._pool = pool
-        self._chance = chance
-        self._what = what
+        self._chance = rng
+        self._options = options
         self._timeout_s = timeout_s
         self._link: Link | None = None
         self._frame_id = 0
@@ -85,23 +85,23 @@ class Stream:
         self._is_full = False
         self._is_served = False  # by the current node
         self._last_error = ""
-        self._retry = Countdown(loop.call_later)
-        self._give_up = Countdown(loop.call_later)
+        self._retry_timer = Countdown(loop.call_later)
+        self._timeout_timer = Countdown(loop.call_later)
         self._partial: list[Event] = []  # events of an incomplete revision
         self._partial_bytes = 0
-        self._ahead_bytes = 0  # the part of `_partial_bytes` that was credited in advance
-        self._held_bytes = 0  # complete revisions that have not been consumed
-        self._owed_bytes = 0  # consumed but not yet credited
+        self._precredited_bytes = 0  # the part of `_partial_bytes` that was credited in advance
+        self._buffered_bytes = 0  # complete revisions that have not been consumed
+        self._pending_credit_bytes = 0  # consumed but not yet credited
         self._waiter: asyncio.Future[None] | None = None
-        self.first = what.from_revision
+        self.first_revision = options.from_revision
         """The revision at which the watch starts. 0 until a node has chosen it."""
-        self.next = what.from_revision
+        self.next_revision = options.from_revision
         """The first revision that has not been fully received. 0 while the start is unknown."""
-        self.fingerprint = what.fingerprint
+        self.fingerprint = options.fingerprint
         self.ready: deque[tuple[tuple[Event, ...], int, int]] = deque()
         """Complete revisions, as (events, revision, size in bytes)."""
         self.error: KvError | None = None
-        self.stands = False
+        self.is_established = False
 
     # --- consumer interface -------------------------------------------------------------------------------------------
 
@@ -117,15 +117,15 @@ class Stream:
         finally:
             self._waiter = None
 
-    def taken(self, size_bytes: int) -> None:
+    def mark_consumed(self, size_bytes: int) -> None:
         """Free the window space of events that the reader has consumed."""
         if self.error is not None:
             return
-        self._held_bytes -= size_bytes
+        self._buffered_bytes -= size_bytes
         self._credit(size_bytes)
-        if self._is_full and self._room >= WINDOW_BYTES // 4:
+        if self._is_full and self._free_bytes >= WINDOW_BYTES // 4:
             self.begin()
-        self._let_partial_grow()
+        self._credit_partial()
 
     def close(self, error: KvError) -> None:
         """End the stream. Readers get `error` after any buffered events."""
@@ -139,7 +139,7 @@ class Stream:
 
     def on_new_cluster(self) -> None:
         """Fail an established watch, because its revisions are meaningless in the new cluster."""
-        if self.stands:
+        if self.is_established:
             self._end(
                 Refused(
                     "the watched cluster was replaced by another cluster with a different history: read the data "
@@ -152,11 +152,11 @@ class Stream:
 
     def begin(self) -> None:
         """Subscribe on a node, or wait in the pool if none is connected."""
-        self._is_full = self._room < WINDOW_BYTES // 4
+        self._is_full = self._free_bytes < WINDOW_BYTES // 4
         if self._is_full:
-            self._give_up.stop()
+            self._timeout_timer.stop()
             return  # `mark_consumed` subscribes once the window has room
-        self._arm_give_up()
+        self._arm_timeout()
         link = self._pool.choose(Route.REPLICA)
         channel = link.channel if link is not None else None
         if link is None or channel is None:
@@ -166,56 +166,60 @@ class Stream:
         self._link = link
         self._frame_id = self._pool.next_id()
         self._attempts += 1
-        self._owed_bytes = 0
+        self._pending_credit_bytes = 0
         self._is_served = False
         self._drop_partial()
-        what = self._what
-        future = what.future and self.next == what.from_revision
+        options = self._options
+        future = options.future and self.next_revision == options.from_revision
         channel.send(
             WatchFrame(
                 self._frame_id,
-                what.start,
-                what.end,
-                self.next,
-                what.prev,
-                what.puts,
-                what.deletes,
+                options.start,
+                options.end,
+                self.next_revision,
+                options.prev,
+                options.puts,
+                options.deletes,
                 future,
-                self._room,
+                self._free_bytes,
                 self.fingerprint,
             ),
             self,
         )
 
     @property
-    def _room(self) -> int:
+    def _free_bytes(self) -> int:
         """The free space in the window. Negative while an oversized revision is buffered."""
-        return WINDOW_BYTES - self._held_bytes
+        return WINDOW_BYTES - self._buffered_bytes
 
     def _credit(self, size_bytes: int) -> None:
-        self._owed_bytes += size_bytes
+        self._pending_credit_bytes += size_bytes
         # Batch credits, because each one costs a frame.
-        if self._owed_bytes >= WINDOW_BYTES // 4 and self._link is not None and self._link.channel is not None:
-            self._link.channel.tell(WatchCredit(self._frame_id, self._owed_bytes))
-            self._owed_bytes = 0
+        if (
+            self._pending_credit_bytes >= WINDOW_BYTES // 4
+            and self._link is not None
+            and self._link.channel is not None
+        ):
+            self._link.channel.tell(WatchCredit(self._frame_id, self._pending_credit_bytes))
+            self._pending_credit_bytes = 0
 
-    def _let_partial_grow(self) -> None:
+    def _credit_partial(self) -> None:
         """Credit an incomplete revision in advance if nothing else is buffered.
 
         Otherwise a revision larger than the window could never complete.
         """
-        more_bytes = self._partial_bytes - self._ahead_bytes
-        if more_bytes and not self._held_bytes:
-            self._ahead_bytes += more_bytes
-            self._credit(more_bytes)
+        uncredited_bytes = self._partial_bytes - self._precredited_bytes
+        if uncredited_bytes and not self._buffered_bytes:
+            self._precredited_bytes += uncredited_bytes
+            self._credit(uncredited_bytes)
 
     def _drop_partial(self) -> None:
         self._partial.clear()
-        self._partial_bytes = self._ahead_bytes = 0
+        self._partial_bytes = self._precredited_bytes = 0
 
-    def _arm_give_up(self) -> None:
-        if not self._give_up.runs:
-            self._give_up.start(self._timeout_s, self._too_late)
+    def _arm_timeout(self) -> None:
+        if not self._timeout_timer.runs:
+            self._timeout_timer.start(self._timeout_s, self._on_timeout)
 
     def wake(self) -> None:
         self._is_waiting = False
@@ -225,39 +229,39 @@ class Stream:
         self._is_waiting = False
         self._end(error_for(error.code, error.message))
 
-    def _again(self) -> None:
+    def _resubscribe(self) -> None:
         self._link = None
         self._drop_partial()
-        if self.error is not None or self._retry.runs:
+        if self.error is not None or self._retry_timer.runs:
             return
-        self._arm_give_up()
+        self._arm_timeout()
         if self._attempts == 0:
             self.begin()  # the watch was healthy until now, so fail over without backoff
             return
-        pause_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
-        self._retry.start(pause_s, self.begin)
+        delay_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
+        self._retry_timer.start(delay_s, self.begin)
 
-    def _too_late(self) -> None:
+    def _on_timeout(self) -> None:
         link, self._link = self._link, None
         if link is not None and link.channel is not None:
             link.channel.forget(self._frame_id)
             link.channel.tell(WatchCancel(self._frame_id))
         reason = self._last_error or self._pool.why_waiting(Route.REPLICA).text
-        text = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
-        self._end(Unavailable(text, code="timeout"))
+        message = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
+        self._end(Unavailable(message, code="timeout"))
 
     def _end(self, error: KvError) -> None:
         if self.error is not None:
             return
         self.error = error
-        self._retry.stop()
-        self._give_up.stop()
+        self._retry_timer.stop()
+        self._timeout_timer.stop()
         if self._is_waiting:
             self._is_waiting = False
             self._pool.remove_waiter(self)
         self._link = None
         self._drop_partial()
-        self._ended(self)
+        self._on_end(self)
         self._notify()
 
     def _notify(self) -> None:
@@ -276,58 +280,58 @@ class Stream:
             # Progress sent before the node accepted this watch refers to other watches.
             if self._is_served and self._frame_id not in frame.behind and not self._partial:
                 self.fingerprint = frame.fingerprint
-                self._complete((), frame.revision, 0)
+                self._complete_revision((), frame.revision, 0)
         elif type(frame) is Watching:
-            self.stands = self._is_served = True
+            self.is_established = self._is_served = True
             self.fingerprint = frame.fingerprint
-            self.first = self.first or frame.from_revision
-            self.next = self.next or frame.from_revision
-            self._give_up.stop()
+            self.first_revision = self.first_revision or frame.from_revision
+            self.next_revision = self.next_revision or frame.from_revision
+            self._timeout_timer.stop()
             self._notify()
         elif type(frame) is Failure:
-            self._failed(frame.code, frame.message, frame.leader)
+            self._on_failure(frame.code, frame.message, frame.leader)
         elif type(frame) is Answer:
             try:
                 result = decode_result(frame.result)
             except Refused as error:
-                self._nonsense(f"undecodable data: {error.message}")
+                self._on_unexpected_response(f"undecodable data: {error.message}")
                 return
             if isinstance(result, ErrorResult):
-                self._failed(result.code, result.message, "")
+                self._on_failure(result.code, result.message, "")
             else:
-                self._nonsense(type(result).__name__)
+                self._on_unexpected_response(type(result).__name__)
         else:
-            self._nonsense(type(frame).__name__)
+            self._on_unexpected_response(type(frame).__name__)
 
     def on_lost(self) -> None:
         if self._link is not None:
             self._last_error = self._link.last_error
-            self._again()
+            self._resubscribe()
 
     def _on_events(self, frame: WatchEvents) -> None:
         if frame.more:
             self._partial.extend(frame.events)
             self._partial_bytes += frame.size_bytes
             if self._partial_bytes > REVISION_BYTES_MAX:
-                self.close(_too_large(frame.revision))
+                self.close(_revision_too_large_error(frame.revision))
             else:
-                self._let_partial_grow()
+                self._credit_partial()
             return
         events, size_bytes = frame.events, frame.size_bytes
         if self._partial:
             events = (*self._partial, *events)
             size_bytes += self._partial_bytes
-            self._owed_bytes -= self._ahead_bytes
+            self._pending_credit_bytes -= self._precredited_bytes
             self._drop_partial()
-        self._complete(events, frame.revision, size_bytes)
+        self._complete_revision(events, frame.revision, size_bytes)
 
-    def _complete(self, events: tuple[Event, ...], revision: int, size_bytes: int) -> None:
+    def _complete_revision(self, events: tuple[Event, ...], revision: int, size_bytes: int) -> None:
         self._attempts = 0
-        if revision < self.next and not events:
+        if revision < self.next_revision and not events:
             return
-        self.next = max(self.next, revision + 1)
+        self.next_revision = max(self.next_revision, revision + 1)
         if events:
-            self._held_bytes += size_bytes
+            self._buffered_bytes += size_bytes
             self.ready.append((events, revision, size_bytes))
         elif self.ready and not self.ready[-1][0]:
             self.ready[-1] = ((), revision, 0)
@@ -335,27 +339,29 @@ class Stream:
             self.ready.append(((), revision, 0))
         self._notify()
 
-    def _failed(self, code: str, message: str, leader: str) -> None:
+    def _on_failure(self, code: str, message: str, leader: str) -> None:
         """Resubscribe if the node is unavailable. Any other error ends the stream."""
         link, self._link = self._link, None
         if code in UNAVAILABLE_CODES:
             self._last_error = f"{link.address if link else ''}: {message} [{code}]"
             self._pool.failed(link, code, leader)
-            self._again()
+            self._resubscribe()
         else:
             self._end(error_for(code, message))
 
-    def _nonsense(self, what: str) -> None:
+    def _on_unexpected_response(self, description: str) -> None:
         """Fail the stream without retrying, because the node would send the same response again."""
         link, self._link = self._link, None
         assert link is not None
         self._end(
-            InternalError(f"{link.address} responded to a watch with {what}; it may be running an incompatible version")
+            InternalError(
+                f"{link.address} responded to a watch with {description}; it may be running an incompatible version"
+            )
         )
         link.close("the node sent an unexpected response to a watch")
 
 
-def _too_large(revision: int) -> Refused:
+def _revision_too_large_error(revision: int) -> Refused:
     return Refused(
         f"the events of revision {revision} exceed {REVISION_BYTES_MAX} bytes: read the data again, and watch from "
         f"revision {revision + 1}; to reduce the size, narrow the range or omit `prev`",
@@ -363,7 +369,7 @@ def _too_large(revision: int) -> Refused:
     )
 
 
-class Watch(AsyncBlock):
+class Watch(AsyncOnlyContext):
     """An iterator over changes, returned by `Client.watch`. It runs until it is closed.
 
         async with kv.watch(prefix=b"order/") as watch:  # from here on, no change is missed
@@ -380,7 +386,7 @@ class Watch(AsyncBlock):
         self._current: deque[Event] = deque()
         self._current_revision = 0  # the revision of the last event in `_current`
         self._current_bytes = 0
-        self._next = stream.first
+        self._next_revision = stream.first_revision
         self._is_closed = False
 
     async def __aenter__(self) -> Watch:
@@ -397,9 +403,9 @@ class Watch(AsyncBlock):
     async def standing(self) -> None:
         """Wait until the watch is established. Raises the same errors as iterating."""
         stream = self._stream
-        while not stream.stands and stream.error is None:
+        while not stream.is_established and stream.error is None:
             await stream.more()
-        if stream.error is not None and not stream.stands:
+        if stream.error is not None and not stream.is_established:
             raise stream.error
 
     async def close(self) -> None:
@@ -422,7 +428,7 @@ class Watch(AsyncBlock):
         Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
         resumes there without missing or repeating an event.
         """
-        return self._next or self._stream.first
+        return self._next_revision or self._stream.first_revision
 
     @property
     def fingerprint(self) -> Fingerprint | None:
@@ -438,14 +444,14 @@ class Watch(AsyncBlock):
 
     async def __anext__(self) -> Event:
         while not self._current and not self._is_closed:
-            await self._load()
+            await self._load_batch()
         if self._is_closed:
             raise StopAsyncIteration
         event = self._current.popleft()
         if self._current:
-            self._next = event.revision + (self._current[0].revision > event.revision)
+            self._next_revision = event.revision + (self._current[0].revision > event.revision)
         else:
-            self._unload()
+            self._finish_batch()
         return event
 
     async def revisions(self) -> AsyncIterator[tuple[Event, ...]]:
@@ -455,7 +461,7 @@ class Watch(AsyncBlock):
         """
         while not self._is_closed:
             if not self._current:
-                is_mark = await self._load()
+                is_mark = await self._load_batch()
                 if is_mark and self._marks:
                     yield ()
                 continue
@@ -464,12 +470,12 @@ class Watch(AsyncBlock):
             while self._current and self._current[0].revision == revision:
                 events.append(self._current.popleft())
             if self._current:
-                self._next = revision + 1
+                self._next_revision = revision + 1
             else:
-                self._unload()
+                self._finish_batch()
             yield tuple(events)
 
-    async def _load(self) -> bool:
+    async def _load_batch(self) -> bool:
         """Load the next batch of events from the stream. Returns True if it is only a progress mark."""
         stream = self._stream
         while not stream.ready and not self._is_closed:
@@ -481,10 +487,10 @@ class Watch(AsyncBlock):
         events, self._current_revision, self._current_bytes = stream.ready.popleft()
         self._current.extend(events)
         if not events:
-            self._unload()
+            self._finish_batch()
         return not events
 
-    def _unload(self) -> None:
-        self._next = max(self.next_revision, self._current_revision + 1)
-        self._stream.taken(self._current_bytes)
+    def _finish_batch(self) -> None:
+        self._next_revision = max(self.next_revision, self._current_revision + 1)
+        self._stream.mark_consumed(self._current_bytes)
         self._current_bytes = 0

@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from kvstore.client.checks.forks import tell_of_forks
+from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.queue.attempts import INTERRUPTED, JobRun
 from kvstore.client.queue.jobs import Queue, position_after
 from kvstore.client.queue.store import Store
@@ -102,10 +102,10 @@ class _Process:
     """The state that all gates of a process share, also across threads."""
 
     def __init__(self) -> None:
-        self._forked()
-        tell_of_forks(self)
+        self._reset_after_fork()
+        register_for_forks(self)
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         self.running: dict[JobRun, float] = {}  # when each attempt began
         self.alone_lock = threading.Lock()  # held by the suspect that runs alone, or is the next to do so
         self.is_open = True  # attempts may begin

@@ -19,7 +19,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.client.checks.arguments import check_callback, check_callback_result
-from kvstore.client.collections.values import Values
+from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
@@ -111,7 +111,7 @@ class QueueLayout(Generic[T]):
         # Where version 1.0.0 kept this queue.
         self.old_prefix = None if isinstance(name, bytes) else key_bytes((name,) if isinstance(name, str) else name)
         self.queue = Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
-        self._values: Values[T] = Values(kind)
+        self._values: ValueCodec[T] = ValueCodec(kind)
         self._tracing = tracing
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:

@@ -72,9 +72,9 @@ class IntentCalls(Protocol):
     async def wait_for_others(self, attempt: int) -> None: ...
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
-    async def _result_of(self, call: Call, request: object = None) -> object: ...
-    def _begin_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
-    def _begin_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
+    async def _await_result(self, call: Call, request: object = None) -> object: ...
+    def _submit_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
+    def _submit_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
     def _loop_state(self) -> LoopState: ...
     def _timeout(self, timeout: float | None) -> float: ...
 
@@ -151,9 +151,9 @@ class Attempts:
             result = await client._transaction_commit(request, timeout)
         else:
             with client.around_request(request) if client.around_request else nullcontext():
-                call = client._begin_write(request, timeout)
+                call = client._submit_write(request, timeout)
                 self.release_intent(call)
-                result = cast(TxnResult, await client._result_of(call, request))
+                result = cast(TxnResult, await client._await_result(call, request))
         if not result.succeeded:
             self._failed = request
         return result
@@ -175,7 +175,7 @@ class Attempts:
             _hold_ms(self._took_s),
         )
         try:
-            response = await self._client._result_of(_send(self._client, self._intent, wait_s + _RESPONSE_S))
+            response = await self._client._await_result(_send(self._client, self._intent, wait_s + _RESPONSE_S))
         except Refused:
             self._intent = None
             raise
@@ -215,8 +215,8 @@ class WriteIntent:
         """
         loop = self._client._loop_state().loop
         some, until = _first(keys, INTENT_KEYS_MAX), loop.time() + wait_s
-        while (left_s := until - loop.time()) > 0:
-            if await self._ask(some, some, left_s, took_s) is not False:
+        while (remaining_s := until - loop.time()) > 0:
+            if await self._ask(some, some, remaining_s, took_s) is not False:
                 return
 
     async def guard(self, keys: Iterable[bytes], took_s: float) -> bool:
@@ -232,12 +232,12 @@ class WriteIntent:
 
         If the leader was replaced since the intent began, the response may be stale. So check its revisions afterwards.
         """
-        call = self._client._begin_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
+        call = self._client._submit_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a write ahead of all that wait, and release the intent. Raises like `Client.run_commands`."""
-        call = self._client._begin_write(request, timeout_s)
+        call = self._client._submit_write(request, timeout_s)
         self.end(call)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
@@ -257,7 +257,7 @@ class WriteIntent:
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
         self._parts.append(part)
         try:
-            response = await self._client._result_of(_send(self._client, part, wait_s + _RESPONSE_S))
+            response = await self._client._await_result(_send(self._client, part, wait_s + _RESPONSE_S))
         except KvError:
             return None
         if not cast(DoneResult, response).count:

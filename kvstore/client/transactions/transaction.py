@@ -33,8 +33,15 @@ from typing import NamedTuple, overload
 
 from msgspec.structs import replace
 
-from kvstore.client.checks.arguments import bounds, check_int, checked_keys, default_record, deleted_prefix, lease_of
-from kvstore.client.checks.async_with import AsyncBlock
+from kvstore.client.checks.arguments import (
+    check_int,
+    default_record,
+    encode_delete_prefix,
+    encode_keys,
+    resolve_lease,
+    resolve_range,
+)
+from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
@@ -72,7 +79,7 @@ class _RangeSeen(NamedTuple):
     held: int
 
 
-class Transaction(AsyncBlock):
+class Transaction(AsyncOnlyContext):
     """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
     Only one task at a time may use it. After the block, only `revision`, `result` and `conflicted` can be used.
@@ -152,7 +159,7 @@ class Transaction(AsyncBlock):
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
         """Return the result of `get` for each key, in order. The reads are sent concurrently."""
-        wanted = checked_keys("keys", keys)
+        wanted = encode_keys("keys", keys)
         found: list[Record | None] = []
         while len(found) < len(wanted):
             at_once = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read decides R
@@ -180,7 +187,7 @@ class Transaction(AsyncBlock):
         does not check the records that were not read.
         """
         self._check_open()
-        start, end = bounds(start, end, prefix)
+        start, end = resolve_range(start, end, prefix)
         if end is None:
             end = key_after(start)
         check_int("limit", limit)
@@ -200,7 +207,7 @@ class Transaction(AsyncBlock):
     def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Set `key` to `value` at the commit. See `Client.put` for `ttl` and `lease`."""
         self._check_open()
-        self._write(Put(key, value, lease_of(lease, ttl)))
+        self._write(Put(key, value, resolve_lease(lease, ttl)))
 
     def delete(self, key: Key) -> None:
         """Delete one key at the commit. A missing key is ignored."""
@@ -214,7 +221,7 @@ class Transaction(AsyncBlock):
         raises `ValueError`.
         """
         if prefix is not None or (start is None and end is None):
-            prefix = deleted_prefix(b"" if prefix is None else prefix)
+            prefix = encode_delete_prefix(b"" if prefix is None else prefix)
         found = await self.range(start, end, prefix=prefix, keys_only=True)
         for record in found.records:
             self._write(Delete(record.key))
@@ -256,7 +263,7 @@ class Transaction(AsyncBlock):
         """
         self._check_open()
         self._check_room()
-        self._appends.append(Append(prefix, value, lease_of(lease, ttl)))
+        self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
 
     # --- life ---------------------------------------------------------------------------------------------------------
 

@@ -68,9 +68,9 @@ class ClusterFile:
             self._read = cluster_id
 
     def _write(self, cluster_id: str) -> None:
-        folder = self._path.parent
-        make_private_directories(str(folder))
-        draft = folder / f".{self._path.name}.{secrets.token_hex(4)}"  # another process may write at the same time
+        directory = self._path.parent
+        make_private_directories(str(directory))
+        draft = directory / f".{self._path.name}.{secrets.token_hex(4)}"  # another process may write at the same time
         try:
             with open(draft, "x", opener=private) as file:
                 file.write(f"{cluster_id}\n")
@@ -79,4 +79,4 @@ class ClusterFile:
             os.replace(draft, self._path)
         finally:
             draft.unlink(missing_ok=True)
-        disk.sync_directory(str(folder))
+        disk.sync_directory(str(directory))

@@ -17,7 +17,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Position, RecordMismatch, unstable
-from kvstore.client.collections.values import Values
+from kvstore.client.collections.values import ValueCodec
 from kvstore.protocol.model import Record
 from tests.support.stores import embedded_store
 
@@ -69,7 +69,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
     ],
 )
 def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
-    values: Values[object] = Values(kind)
+    values: ValueCodec[object] = ValueCodec(kind)
     encoded = values.encode(b"k", value)
     assert values.encode(b"k", values.decode(Record(b"k", encoded, 1, 1, 1))) == encoded
 
@@ -291,7 +291,7 @@ class Label(msgspec.Struct, frozen=True, omit_defaults=True):
 @pytest.mark.parametrize("step", [1, -1])
 def test_the_check_for_unknown_fields_does_not_depend_on_the_order_of_a_set(step: int) -> None:
     def check(*labels: dict[str, str]) -> None:
-        Values(set[Label]).check_all_fields_known(Record(b"k", msgspec.json.encode(labels[::step]), 1, 1, 1))
+        ValueCodec(set[Label]).check_all_fields_known(Record(b"k", msgspec.json.encode(labels[::step]), 1, 1, 1))
 
     check({"colour": "red"}, {"size": "XL"})
     with pytest.raises(RecordMismatch, match="shade"):

@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr
 from pydantic.dataclasses import dataclass
 
 from kvstore import Client, Record, RecordMismatch, Transaction, TypedJob
-from kvstore.client.collections.values import Values
+from kvstore.client.collections.values import ValueCodec
 from tests.support.stores import embedded_store
 
 
@@ -89,7 +89,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
     ],
 )
 def test_a_model_is_read_back(kind: object, value: object) -> None:
-    values: Values[object] = Values(kind)
+    values: ValueCodec[object] = ValueCodec(kind)
     assert values.decode(Record(b"k", values.encode(b"k", value), 1, 1, 1)) == value
 
 
@@ -109,13 +109,13 @@ def test_a_model_is_read_back(kind: object, value: object) -> None:
 )
 def test_a_model_that_would_change_is_refused(kind: object, value: object, error: type[Exception], reason: str) -> None:
     with pytest.raises(error, match=reason):
-        Values[object](kind).encode(b"k", value)
+        ValueCodec[object](kind).encode(b"k", value)
 
 
 def test_a_field_object_is_never_read_as_a_value() -> None:
     with pytest.raises(TypeError, match=r"tags uses pydantic\.Field"):
-        Values[object](dict[str, Tree | None])
-    assert Values[RootModel[Tree]](RootModel[Tree]).decode(Record(b"k", b"{}", 1, 1, 1)).root.tags == []
+        ValueCodec[object](dict[str, Tree | None])
+    assert ValueCodec[RootModel[Tree]](RootModel[Tree]).decode(Record(b"k", b"{}", 1, 1, 1)).root.tags == []
 
 
 async def test_a_collection_validates_models_and_loses_no_field(kv: Client) -> None:

@@ -332,7 +332,7 @@ def test_ctrl_c_while_a_call_is_handed_over(kv: SyncClient, monkeypatch: pytest.
         monkeypatch.undo()
         hand_over(begin)
         if begun:
-            block_until(lambda: watch._part._stream._waiter)
+            block_until(lambda: watch._wrapped._stream._waiter)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", interrupted)
@@ -345,7 +345,7 @@ def test_ctrl_c_while_a_call_is_handed_over(kv: SyncClient, monkeypatch: pytest.
 def test_one_watch_is_read_by_one_thread_at_a_time(kv: SyncClient) -> None:
     with kv.watch(prefix=b"") as watch, ThreadPoolExecutor(1) as pool:
         reading = pool.submit(next, watch)
-        block_until(lambda: watch._part._stream._waiter)
+        block_until(lambda: watch._wrapped._stream._waiter)
         with pytest.raises(RuntimeError, match="one task at a time"):
             next(watch)
         kv.put(b"a", b"")
@@ -354,7 +354,7 @@ def test_one_watch_is_read_by_one_thread_at_a_time(kv: SyncClient) -> None:
         kv.put(b"b", b"")
         assert next(revisions)[0].key == b"b"
         reading = pool.submit(next, watch)
-        block_until(lambda: watch._part._stream._waiter)
+        block_until(lambda: watch._wrapped._stream._waiter)
         watch.close()
         with pytest.raises(StopIteration):
             reading.result(PATIENCE_S)

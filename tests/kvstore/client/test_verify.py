@@ -13,7 +13,7 @@ import kvstore
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
 from kvstore.client.admin.members import member_status
-from kvstore.client.admin.verify import ReplicaDigest, Verified, verify
+from kvstore.client.admin.verify import ReplicaDigest, VerifyResult, verify
 from kvstore.client.client import Client
 from kvstore.protocol import codec, model
 from kvstore.protocol.digests import PagedHash
@@ -102,7 +102,7 @@ class Replicas:
         replica.responses_left -= 1
         return replica
 
-    async def verify(self) -> Verified:
+    async def verify(self) -> VerifyResult:
         return await verify(cast(Client, self))
 
 
@@ -113,11 +113,11 @@ def filled(count: int = 40, value_bytes: int = 200) -> Replica:
     return replica
 
 
-def statuses(found: Verified) -> dict[str, str]:
+def statuses(found: VerifyResult) -> dict[str, str]:
     return {replica.member.name: replica.status for replica in found.replicas}
 
 
-def since(found: Verified) -> dict[str, int]:
+def since(found: VerifyResult) -> dict[str, int]:
     return {replica.member.name: replica.differs_since for replica in found.replicas if replica.differs}
 
 
@@ -288,8 +288,8 @@ UNKNOWN = ReplicaDigest(Member("n5", "", "h:5", "", True), b"e", 6, True, 0, Ref
 def test_the_output_of_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], replicas: tuple[ReplicaDigest, ...], code: int
 ) -> None:
-    async def found(*_: object) -> Verified:
-        return Verified(99, replicas)
+    async def found(*_: object) -> VerifyResult:
+        return VerifyResult(99, replicas)
 
     monkeypatch.setattr(command, "compare", found)
     assert run(["verify", "-o", "json"]) == code
@@ -312,8 +312,8 @@ def test_the_output_of_the_command(
 def test_the_output_of_the_command_without_a_majority(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def found(*_: object) -> Verified:
-        return Verified(99, (DIFFERS, DIFFERS), undecided=True)
+    async def found(*_: object) -> VerifyResult:
+        return VerifyResult(99, (DIFFERS, DIFFERS), undecided=True)
 
     monkeypatch.setattr(command, "compare", found)
     assert run(["verify"]) == 1

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 import pytest
 
 from kvstore import Client, KvError, Lease, Lock, Refused, Unavailable
-from kvstore.client.checks.arguments import checked_timeout
+from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.coordination.lease import keep_alive
 from kvstore.client.coordination.lock import Election, lock_prefix
 from kvstore.protocol.model import DoneResult, LeaseResult, PutResult, RangeResult, Record, TxnResult
@@ -93,7 +93,7 @@ class Store:
         return self.watches[-1]
 
     async def _answer(self, timeout: float | None) -> None:
-        timeout_s = checked_timeout(CALL_S if timeout is None else timeout)
+        timeout_s = validate_timeout(CALL_S if timeout is None else timeout)
         try:
             async with asyncio.timeout(timeout_s):
                 await self.until(lambda: not self.is_down)

@@ -11,7 +11,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore.client.coordination import watch as watch_module
-from kvstore.client.coordination.watch import WINDOW_BYTES, Stream, Watch, What
+from kvstore.client.coordination.watch import WINDOW_BYTES, Stream, Watch, WatchOptions
 from kvstore.client.transport.receivers import Receivers
 from kvstore.protocol import codec
 from kvstore.protocol.errors import InternalError, KvError, Refused
@@ -65,7 +65,7 @@ class Setup:
             why_waiting=lambda _route: SimpleNamespace(text="nobody is there"),
         )
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._wrong)
-        what = What(b"k", None, from_revision, False, True, True, future)
+        what = WatchOptions(b"k", None, from_revision, False, True, True, future)
         self.stream = Stream(loop, pool, Random(1), what, TIMEOUT_S, lambda _stream: None)
         self.stream.begin()
 

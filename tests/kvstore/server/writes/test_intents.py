@@ -163,11 +163,11 @@ def test_a_key_that_may_only_read_delays_no_write(cluster: Cluster) -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
         admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
-        await reader._result_of(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
+        await reader._await_result(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
         began = cluster.time.monotonic()
         await admin.put(A, "1")
         assert cluster.time.monotonic() - began < 0.1
-        await reader._result_of(_send(reader, IntentEnd(1, 1), 5))
+        await reader._await_result(_send(reader, IntentEnd(1, 1), 5))
 
     cluster.do(use())
 
@@ -180,7 +180,7 @@ def test_a_key_that_hoards_intents_delays_no_transaction_outside_its_rights(clus
 
         def ask(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
             call = _send(kv, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
-            return asyncio.ensure_future(kv._result_of(call))
+            return asyncio.ensure_future(kv._await_result(call))
 
         hoarded = [ask(eve, session, b"eve") for session in range(4)]
         await asyncio.sleep(0.1)
