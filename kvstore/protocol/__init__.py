@@ -1,4 +1,4 @@
 """The protocol between clients and nodes: requests, results, errors, limits, versions and their encoding.
 
-Begin with `model.py`, which defines the requests and results. `codec.py` defines the frames that carry them.
+Start with `model.py`, which defines the requests and results. `codec.py` defines the frames that carry them.
 """

@@ -1,7 +1,4 @@
-"""Network addresses as people write them: `host:port`, such as `shop-1.example:7421`, `10.0.0.7:7421` or `[::1]:7421`.
-
-An IPv6 host stands in brackets, because it has colons of its own.
-"""
+"""Parsing and validation of `host:port` addresses, such as `shop-1.example:7421`, `10.0.0.7:7421` or `[::1]:7421`."""
 
 from __future__ import annotations
 
@@ -16,27 +13,27 @@ _ADDRESS = re.compile(
     r"(?:\[(?P<ipv6>[0-9A-Fa-f.]*:[0-9A-Fa-f:.]{1,44}(?:%[A-Za-z0-9._-]{1,15})?)\]|(?P<host>[^][/:\s]{1,253}))"
     r":(?P<port>[0-9]{1,5})"
 )
-# A DNS name has at most 253 characters. A name that ends in a number would be taken for an IPv4 address.
+# DNS names are limited to 253 characters. A name with a numeric last label would be mistaken for an IPv4 address.
 _HOST_NAME = re.compile(r"(?:[A-Za-z0-9_-]{1,63}\.)*(?![0-9]+\.?\Z)[A-Za-z0-9_-]{1,63}\.?")
 _PORT_MAX = 65535
 
 
 def split_address(address: str, *, port_min: int = 1) -> tuple[str, int]:
-    """Return the host, without brackets, and the port. Raises ValueError if `address` is not `host:port`.
+    """Return the host (without brackets) and the port. Raises `ValueError` if `address` is not `host:port`.
 
-    Pass `port_min=0` for a listener. With port 0 it asks the system for a free port.
+    Listeners pass `port_min=0` to allow port 0, which lets the OS pick a free port.
     """
     parts = _ADDRESS.fullmatch(address)
     if parts is not None and port_min <= int(parts["port"]) <= _PORT_MAX:
         host = parts["ipv6"] or parts["host"]
         with suppress(UnicodeError):
-            host.encode("idna")  # as the look-up of the name will do
+            host.encode("idna")  # the resolver applies the same encoding
             return host, int(parts["port"])
     raise ValueError(f"{address!r} is not host:port, as in 127.0.0.1:7421")
 
 
 def cannot_listen(address: str, error: OSError) -> StartupError:
-    """Return the error of a node that cannot listen on its address."""
+    """Convert a failure to listen on `address` into a `StartupError`."""
     if error.errno == errno.EADDRINUSE:
         return StartupError(
             f"{address} is in use by another process; stop it or choose another port", code="address_in_use"
@@ -45,43 +42,43 @@ def cannot_listen(address: str, error: OSError) -> StartupError:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can be reached at this host."""
+    """Return whether `host` is `localhost` or a loopback IP address."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:  # a name: it may lead anywhere
+    except ValueError:  # a host name could resolve to any address
         return False
 
 
 def is_loopback_address(address: str) -> bool:
-    """Return whether only this machine can reach a listener at this address.
+    """Return whether the host of `address` is a loopback host.
 
-    Raises `StartupError(startup_failed)` if it is not an address.
+    Raises `StartupError(startup_failed)` if the address is malformed.
     """
     try:
         host, _ = split_address(address, port_min=0)
     except ValueError as error:
-        raise StartupError(f"{error}; give an address as host:port") from None
+        raise StartupError(f"{error}; specify the address as host:port") from None
     return is_loopback(host)
 
 
 def check_address(address: str) -> None:
-    """Raise `Refused` unless other machines can be told to connect to `address`."""
+    """Raise `Refused` unless `address` can be advertised to other machines."""
     try:
         host, _ = split_address(address)
     except ValueError:
         raise _refused(
-            address, f"write host:port, with an IPv6 host in brackets, and a port from 1 to {_PORT_MAX}"
+            address, f"expected host:port, with a port from 1 to {_PORT_MAX} and brackets around an IPv6 host"
         ) from None
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
         if not _HOST_NAME.fullmatch(host):
-            raise _refused(address, "its host is neither a name nor an IP address") from None
+            raise _refused(address, "the host is neither a valid name nor an IP address") from None
         return
     if ip.is_unspecified:
-        raise _refused(address, "it stands for every address of its machine; write the one that the others reach")
+        raise _refused(address, "it is a wildcard address; specify one that they can reach")
 
 
 def _refused(address: str, why: str) -> Refused:
     shown = address if len(address) <= 100 else f"{address[:100]}…"
-    return Refused(f"others cannot connect to {shown!r}: {why}", code="invalid_request")
+    return Refused(f"other machines cannot connect to {shown!r}: {why}", code="invalid_request")

@@ -1,4 +1,4 @@
-"""The alarms about replicas in `NodeStatus.alarms`. There, an alarm about one node is followed by `:NAME`."""
+"""Replica alarms reported in `NodeStatus.alarms`, where the suffix `:NAME` identifies the affected node."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ TOO_SLOW = "follower_too_slow"
 SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
-    DISK_STALLED: "its disk is very slow or hangs; check the disk",
-    STATE_DAMAGED: "it has found damaged files. If they are repaired, check its disk and delete state/damaged-*; if "
-    "there is no such folder, do not restart it, and see its log",
+    DISK_STALLED: "its disk is very slow or unresponsive; check the disk",
+    STATE_DAMAGED: "it has found damaged files. After the repair, check its disk and delete state/damaged-*; if that "
+    "directory does not exist, do not restart it, and see its log",
     REPLICAS_DIFFER: "the replicas have different records; `kvstore verify` shows which node to replace",
-    FOLLOWER_STALLED: "it acknowledges no new entries; check that it runs, can be reached and has a working disk",
-    ENTRIES_LOST: "it lost entries that it had acknowledged, and gets them again; check that its disk honours fsync",
-    TOO_SLOW: "it cannot catch up; make its link or its disk faster, or write less for a while",
-    SNAPSHOT_FAILED: "it cannot take a snapshot; usually its disk is full",
+    FOLLOWER_STALLED: "it is not acknowledging new entries; check that it is running, is reachable and has a working "
+    "disk",
+    ENTRIES_LOST: "it lost acknowledged entries, which are being resent; check that its disk honours fsync",
+    TOO_SLOW: "it cannot catch up; give it a faster network or disk, or reduce the write load for a while",
+    SNAPSHOT_FAILED: "it cannot accept a snapshot, usually because its disk is full",
 }
 """What each alarm means, and what to do."""
 
 
 def damage_advice(data_dir: str) -> str:
-    """Return the next steps for a node that cannot use its directory, and cannot know the condition of its peers."""
+    """Return recovery instructions for an unusable data directory, for each possible state of the other nodes."""
     return (
         f"Keep the damaged directory: stop this node, and run `mv {data_dir} {data_dir}.damaged`. If a majority of the "
         "voters is intact, replace this node (`kvstore leave`, then `kvstore join`). Otherwise run `kvstore recover` "

@@ -1,15 +1,15 @@
-"""Turns the types of `model.py` into bytes and back. Everything is msgpack, which msgspec checks while it decodes.
+"""Serialisation of the types in `model.py`. Everything is msgpack, validated by msgspec during decoding.
 
 There are three formats:
 
 1. **Requests and results** (`encode_request`, `decode_mutation`, `encode_result`, …).
-2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`.
-   A `ClockStamp` may follow.
-3. **Frames** of the native protocol: a length (4 bytes, big-endian), then one of the frame structs below. A frame
-   carries its request still encoded (`Raw`). So the server puts it into a batch without encoding it again. Responses
-   come in any order; the `id` says to which frame they belong.
+2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`,
+   optionally followed by a `ClockStamp`.
+3. **Frames** of the native protocol: a 4-byte big-endian length, then one of the frame structs below. The request in a
+   frame stays encoded (`Raw`), so the server can add it to a batch without re-encoding it. Responses may arrive out of
+   order and are matched to requests by `id`.
 
-Bytes that cannot be decoded raise `Refused`: `malformed_frame`, `unknown_request` or `invalid_request`.
+Invalid input raises `Refused`: `malformed_frame`, `unknown_request` or `invalid_request`.
 """
 
 from __future__ import annotations
@@ -26,10 +26,9 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.limits import request_too_large
 
 PROTOCOL_VERSION = 2
-# Clients of protocol 1 may begin with a frame of this tag. It must never be used again.
+# Protocol 1 clients may open a connection with this tag, so it must never be reused.
 _RETIRED_HELLO_TAG = 1
-# The largest thing that either side sends is an event with the largest record and the one before it. This is the size
-# of both, with their keys and the rest of the frame.
+# Fits the largest possible message: an event whose new and previous records are both of the maximum size.
 FRAME_BYTES_MAX = 2 * 1024 * 1024 + 64 * 1024
 _LENGTH = struct.Struct(">I")
 
@@ -38,10 +37,10 @@ _LENGTH = struct.Struct(">I")
 
 
 class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """One request of a batch. With `session` 0, a request that is sent twice takes effect twice.
+    """One request in a batch. Requests with `session` 0 are not deduplicated.
 
-    `actor` is the number of the secret, or of the access key, with which its client has proved who it is
-    (`state/access/keys.py`). It is left out for a client without a key.
+    `actor` identifies the secret or access key that the client authenticated with (`state/access/keys.py`). It is
+    omitted for anonymous clients.
     """
 
     session: int
@@ -52,10 +51,10 @@ class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The input of the time of commands (`state/extension.py`).
+    """The clock readings from which command time is derived (`state/extension.py`).
 
-    - `low_ms`, `high_ms`: the bounds of the real time that the clocks of a majority confirm, since 1970.
-    - `elapsed_ms`: at least this time has passed since the stamp before it.
+    - `low_ms`, `high_ms`: bounds on the Unix time, confirmed by a majority of the nodes.
+    - `elapsed_ms`: a lower bound on the time since the previous stamp.
     """
 
     low_ms: int
@@ -64,7 +63,8 @@ class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class Batch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """`version` is the cluster's when the entry was proposed. A node that does not know it cannot apply the batch."""
+    """The requests in one log entry. Applying it requires support for `version`, the cluster version when it was
+    proposed."""
 
     version: int
     log_time_ms: int
@@ -73,7 +73,7 @@ class Batch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
 
 
 class RawBatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A `BatchItem` whose request is still encoded. The batcher writes these."""
+    """A `BatchItem` with an already encoded request, as written by the batcher."""
 
     session: int
     seq: int
@@ -82,7 +82,7 @@ class RawBatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class RawActorItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A `RawBatchItem` of a client with an access key."""
+    """A `RawBatchItem` from an authenticated client."""
 
     session: int
     seq: int
@@ -95,9 +95,9 @@ class RawActorItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class Hello(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=12):
-    """The first frame on a connection. An empty `cluster_id` accepts any cluster; the response, `Welcome`, has its id.
+    """The first frame on a connection, answered by `Welcome`. An empty `cluster_id` accepts any cluster.
 
-    `name` and `secret` are those of the client's access key. Both are empty if it has none, or shows a certificate.
+    `name` and `secret` are the client's access key. Both are empty if the client is anonymous or uses a certificate.
     """
 
     id: int
@@ -114,7 +114,7 @@ class Hello(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class Write(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """A mutation in a session. `acked_below`: the client will not ask again for the response to a lower `seq`."""
+    """A mutation in a session. The client promises not to retry any `seq` below `acked_below`."""
 
     id: int
     session: int
@@ -129,7 +129,7 @@ class ReadLevel:
 
 
 class Read(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """A request that changes nothing. A `LOCAL` read is served when the node has `min_revision`."""
+    """A read-only request. A `LOCAL` read waits until the node has applied `min_revision`."""
 
     id: int
     level: int
@@ -145,7 +145,7 @@ class StatusRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class MemberAdd(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
-    """Add a learner. `cluster_id` is that of the new node: the leader refuses a node of another cluster."""
+    """Add a learner. The leader rejects the request unless the new node's `cluster_id` matches its own."""
 
     id: int
     cluster_id: str
@@ -161,7 +161,7 @@ class MemberPromote(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class MemberRemove(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=7):
-    """With `force`, remove the member even if the leader does not hear from a majority of the rest."""
+    """Remove a member. With `force`, do so even if a majority of the remaining members is not reachable."""
 
     id: int
     name: str
@@ -169,21 +169,21 @@ class MemberRemove(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class TransferLeader(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=8):
-    """Hand leadership to `name`. If it is empty, the leader chooses."""
+    """Transfer leadership to `name`, or to a member of the leader's choice if `name` is empty."""
 
     id: int
     name: str = ""
 
 
 class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=9):
-    """Ask for the events of a key or range, from a revision on (0: from now on).
+    """Subscribe to the events for a key or range, starting at `from_revision` (0 means now).
 
-    The response is `Watching`. The events follow in frames with the same id, until a `Failure` or a `WatchCancel` ends
-    the watch. `future` allows a `from_revision` that the store has not reached yet. `window_bytes` is how many bytes of
-    events the node may send before a `WatchCredit` gives some back.
+    The response is `Watching`. Events follow in frames with the same id until a `Failure` or `WatchCancel` ends the
+    watch. `future` allows a `from_revision` that the store has not reached yet. `window_bytes` is the flow control
+    window, which `WatchCredit` replenishes.
 
-    A watch that continues an earlier one shows the last `fingerprint` that it has got. If the history does not have it,
-    the watch is refused with `revision_compacted`.
+    To resume a watch, pass the last `fingerprint` received. If it does not match the history, the watch is rejected
+    with `revision_compacted`.
     """
 
     id: int
@@ -199,32 +199,34 @@ class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=T
 
 
 class WatchCredit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=10):
-    """The client has consumed `size_bytes` of events of watch `id`: the node may send as many more. No response."""
+    """Return `size_bytes` to the flow control window of watch `id`. There is no response."""
 
     id: int
     size_bytes: int
 
 
 class WatchCancel(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
-    """Cancel watch `id`. There is no response. Frames that are on their way may still arrive."""
+    """Cancel watch `id`. There is no response, and frames already in flight may still arrive."""
 
     id: int
 
 
 class Intent(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=14):
-    """Ask for or release a write intent at the leader. `request` is an `intents.IntentRequest`."""
+    """Acquire or release a write intent on the leader. `request` is an `intents.IntentRequest`."""
 
     id: int
     request: Raw
 
 
 RelayableFrame = Union[Write, Read, Intent, StatusRequest, MemberAdd, MemberPromote, MemberRemove, TransferLeader]
-"""A frame that has exactly one response, so another node can pass it on."""
+"""A frame that can be relayed, because it receives exactly one response."""
 
 
 class Relayed(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=13):
-    """Pass a frame on to the leader, or to the member that has the address `to` for clients. The response is that of
-    the frame. Send this only to a node whose status says that it `relays`."""
+    """Forward `frame` to the leader, or to the member whose client address is `to`, and relay the response.
+
+    Send this only to a node that reports `relays` in its status.
+    """
 
     frame: RelayableFrame
     to: str = ""
@@ -263,15 +265,18 @@ class Welcome(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class Answer(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """The encoded `model.Result` of a request. An `ErrorResult` is one as well."""
+    """The encoded `model.Result` of a request, which may be an `ErrorResult`."""
 
     id: int
     result: Raw
 
 
 class Failure(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """There is no result: the request was not taken, or its outcome is unknown. `leader` is the leader's address if the
-    code is `not_leader`. A `Failure` with id 0 is about the connection, which the server then closes."""
+    """Sent instead of a result when the request was not accepted or its outcome is unknown.
+
+    `leader` is the leader's address if the code is `not_leader`. An `id` of 0 reports a connection error, after which
+    the server closes the connection.
+    """
 
     id: int
     code: str
@@ -285,14 +290,14 @@ class StatusAnswer(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class AdminAnswer(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
-    """A membership change or a leadership transfer is done. `members` is the configuration after it."""
+    """Confirms a membership change or leadership transfer. `members` is the resulting configuration."""
 
     id: int
     members: tuple[model.Member, ...] = ()
 
 
 class Watching(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=6):
-    """The watch is open. Its first event has `from_revision` or a later one."""
+    """Confirms that a watch is open and will deliver events starting at `from_revision`."""
 
     id: int
     from_revision: int
@@ -302,10 +307,10 @@ class Watching(Struct, array_like=True, forbid_unknown_fields=True, omit_default
 class WatchEvents(
     Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=7
 ):
-    """Events of watch `id`, in order. `size_bytes` is how much they take of the window.
+    """Events for watch `id`, in order. They consume `size_bytes` of the flow control window.
 
-    The client now has every event up to `revision`. If `more` is true, `revision` has further events: they follow in
-    the next frame. That frame may be empty, which says that there were none left.
+    All events up to `revision` have now been sent, unless `more` is true. In that case, the remaining events of
+    `revision` follow in the next frame, which is empty if none turn out to be left.
     """
 
     id: int
@@ -319,7 +324,7 @@ class WatchEvents(
 class WatchProgress(
     Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=8
 ):
-    """All watches of this connection have their events up to `revision`, except for those in `behind`. `id` is 0."""
+    """Reports that all watches on the connection, except those in `behind`, have reached `revision`. `id` is 0."""
 
     id: int
     revision: int
@@ -331,7 +336,7 @@ ServerFrame = Union[Welcome, Answer, Failure, StatusAnswer, AdminAnswer, Watchin
 
 
 class RawWatchEvents(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False, tag=7):
-    """A `WatchEvents` whose events are still encoded. The watch hub sends these."""
+    """A `WatchEvents` with already encoded events, as sent by the watch hub."""
 
     id: int
     revision: int
@@ -345,7 +350,7 @@ SentFrame = Union[ServerFrame, RawWatchEvents]
 """A frame that the server sends."""
 Frame = Union[ClientFrame, SentFrame]
 
-# An encoded result or request is a small array: the second byte is the tag. This one is that of `model.ErrorResult`.
+# The tag of `model.ErrorResult`. Requests and results are encoded as short arrays, so the tag is the second byte.
 _ERROR_TAG = 127
 # KeepSession and KeepLease.
 _KEEP_TAGS = (18, 23)
@@ -375,21 +380,21 @@ def encode_request(request: model.Mutation | model.Read) -> bytes:
 
 
 def decode_mutation(data: Buffer) -> model.Mutation:
-    """Return the request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    """Decode a write request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
     if len(data) > _UNCOUNTED_BYTES_MAX:
         _count_parts(data)
     return _decode(_mutation_decoder, data, "request", "invalid_request")
 
 
 def decode_read(data: Buffer) -> model.Read:
-    """Return the request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    """Decode a read request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
     if len(data) > _UNCOUNTED_BYTES_MAX:
         _count_parts(data)
     return _decode(_read_decoder, data, "read", "invalid_request")
 
 
-# A request has room for a million parts, and decoding them would take half a second without a pause. So the parts of a
-# larger request than this are counted first. The limits of `limits.py` are checked later, and are lower.
+# A request can contain a million operations, and decoding them would block for half a second. Requests above this size
+# therefore have their parts counted first. The stricter limits in `limits.py` are checked after decoding.
 _UNCOUNTED_BYTES_MAX = 64 * 1024
 _PARTS_MAX = 2 * model.COMMANDS_MAX
 _Parts = Annotated[tuple[Raw, ...], msgspec.Meta(max_length=_PARTS_MAX)]
@@ -419,7 +424,7 @@ _txn_parts, _commands_parts, _block_parts = map(msgspec.msgpack.Decoder, (_TxnPa
 
 
 def _count_parts(request: Buffer) -> None:
-    """Raise `Refused` if an encoded request has far too many parts. Decodes only the lists that hold them."""
+    """Raise `Refused` if an encoded request has far too many parts, without decoding the parts themselves."""
     if len(request) > model.REQUEST_BYTES_MAX:
         raise request_too_large(len(request))
     count, waiting = 0, [(request, 1)]
@@ -442,14 +447,14 @@ def _count_parts(request: Buffer) -> None:
         count = _PARTS_MAX + 1
     if count > _PARTS_MAX:
         raise Refused(
-            f"this request has too many parts, or they are nested too deep; the limits are {model.TXN_OPERATIONS_MAX} "
+            f"this request has too many parts, or they are nested too deeply; the limits are {model.TXN_OPERATIONS_MAX} "
             f"operations and {model.COMMANDS_MAX} commands",
             code="too_many_operations",
         )
 
 
 def _tag_of(encoded: Buffer) -> int:
-    """Return the first number of an encoded array, in whatever way msgpack allows to write the two."""
+    """Return the integer that starts an encoded array, accepting any msgpack encoding of the array and the integer."""
     head = bytes(memoryview(encoded)[:14]).ljust(14, b"\0")
     at = {0xDC: 3, 0xDD: 5}.get(head[0], 1)
     return head[at] if head[at] < 0x80 else int.from_bytes(head[at + 1 : at + 1 + (1 << head[at] % 4)])
@@ -460,17 +465,17 @@ def encode_result(result: model.Result) -> bytes:
 
 
 def decode_result(data: Buffer) -> model.Result:
-    """Return the result. Raises `Refused(malformed_frame)`."""
+    """Decode a result. Raises `Refused(malformed_frame)`."""
     return _decode(_result_decoder, data, "result", "malformed_frame")
 
 
 def is_refusal(result: Raw) -> bool:
-    """Return True if an encoded result is an `ErrorResult`. Looks only at its tag."""
+    """Return whether an encoded result is an `ErrorResult`, without decoding it."""
     return memoryview(result)[1] == _ERROR_TAG
 
 
 def is_keep_alive(request: Buffer) -> bool:
-    """Return True if an encoded mutation is a `KeepSession` or a `KeepLease`. Looks only at its tag."""
+    """Return whether an encoded mutation is a `KeepSession` or `KeepLease`, without decoding it."""
     view = memoryview(request)
     return len(view) > 1 and view[1] in _KEEP_TAGS
 
@@ -480,31 +485,33 @@ def encode_event(event: model.Event) -> bytes:
 
 
 def decode_events(events: list[Raw]) -> tuple[model.Event, ...]:
-    """Return the events. Raises `Refused(malformed_frame)`."""
+    """Decode a list of events. Raises `Refused(malformed_frame)`."""
     return tuple(_decode(_event_decoder, event, "event", "malformed_frame") for event in events)
 
 
 def encode_batch(
     log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int, clocks: ClockStamp | None = None
 ) -> bytes:
-    """Return an encoded `Batch`."""
     return _encoder.encode((version, log_time_ms, items) if clocks is None else (version, log_time_ms, items, clocks))
 
 
 def decode_batch(data: Buffer) -> Batch:
-    """Return the batch in a log entry's payload. Raises `Refused(invalid_request)`."""
+    """Decode the payload of a log entry. Raises `Refused(invalid_request)`."""
     return _decode(_batch_decoder, data, "batch", "invalid_request")
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """Return the whole frame: its length, then its body."""
+    """Encode a frame, including its length prefix."""
     body = _encoder.encode(frame)
     return _LENGTH.pack(len(body)) + body
 
 
 def decode_client_frame(body: Buffer) -> ClientFrame:
-    """Return the frame. Raises `Refused`: `unknown_request` for a kind that this version does not know,
-    `version_mismatch` for the hello of protocol 1, otherwise `malformed_frame`."""
+    """Decode a frame sent by a client.
+
+    Raises `Refused`: `unknown_request` for an unknown frame type, `version_mismatch` for a protocol 1 handshake, and
+    `malformed_frame` otherwise.
+    """
     try:
         return _client_frame_decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
@@ -515,20 +522,20 @@ def decode_client_frame(body: Buffer) -> ClientFrame:
 
 
 def other_protocol(protocol: int) -> Refused:
-    """Return the refusal of a client that speaks another version of the protocol."""
-    message = f"this node speaks protocol {PROTOCOL_VERSION}, and the client {protocol}; upgrade the older side"
+    """Return the error for a client that uses a different protocol version."""
+    message = f"this node speaks protocol {PROTOCOL_VERSION}, but the client speaks {protocol}; upgrade the older side"
     return Refused(message, code="version_mismatch")
 
 
 def decode_server_frame(body: Buffer) -> ServerFrame:
-    """Return the frame. Raises `Refused(malformed_frame)`."""
+    """Decode a frame sent by a node. Raises `Refused(malformed_frame)`."""
     return _decode(_server_frame_decoder, body, "frame", "malformed_frame")
 
 
 def oversized(size: int, size_max: int) -> Refused:
-    """Return the error for a frame whose length, its first four bytes, is over the limit.
+    """Return the error for a length prefix that exceeds the limit.
 
-    The code is `frame_too_large`, or `tls_not_offered` if these are the first bytes of a connection with TLS.
+    The code is `frame_too_large`, or `tls_not_offered` if the prefix is really the start of a TLS handshake.
     """
     if size >> 16 == 0x1603:
         return Refused("this port does not use TLS, because its node has no certificate", code="tls_not_offered")
@@ -536,31 +543,31 @@ def oversized(size: int, size_max: int) -> Refused:
 
 
 class FrameReader:
-    """Cuts a stream of bytes into the bodies of frames. It does no input or output itself.
+    """Splits a byte stream into frame bodies. Performs no I/O.
 
-    It holds at most one frame of `FRAME_BYTES_MAX` and the data of the last `feed`. New data is only appended until the
-    frame is complete. Otherwise, a stranger who sends a large frame byte by byte would keep the process busy with
-    copies. `frame_bytes_max` may be changed at any time.
+    Buffers at most one frame plus the data from the last `feed`. The buffer is not copied until the frame is complete,
+    so an attacker cannot cause quadratic work by sending a large frame byte by byte. `frame_bytes_max` may be changed
+    at any time.
     """
 
     __slots__ = ("_buffer", "_need_bytes", "frame_bytes_max")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._buffer = bytearray()
-        self._need_bytes = 0  # the buffer holds no complete frame before it has this size
+        self._need_bytes = 0  # buffer size at which the pending frame is complete
         self.frame_bytes_max = frame_bytes_max
 
     @property
     def held_bytes(self) -> int:
-        """The size of the frame that is not complete yet."""
+        """The number of bytes currently buffered."""
         return len(self._buffer)
 
     def keep(self, data: bytes) -> None:
-        """Take data without looking at it. The next `feed` yields its frames, also if it brings no data itself."""
+        """Buffer data without parsing it. The next `feed` yields its frames, even if called with no data."""
         self._buffer += data
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield every body that is complete now. Raises the error of `oversized`."""
+        """Yield the body of each complete frame. Raises `Refused` if a frame is too large."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._need_bytes:

@@ -1,6 +1,6 @@
-"""The arithmetic of `Add`: which values are numbers, and which sums are refused.
+"""Number parsing and bounds checks for `Add`.
 
-The store decides by these rules. A transaction of a client uses them as well: it knows some sums before its commit.
+Shared by the state machine and by client transactions, which can evaluate some sums before they commit.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ _NUMBER_BYTES_MAX = 20  # "-9223372036854775808"
 
 
 def parse_number(value: bytes) -> int:
-    """Return the signed 64-bit decimal number that a value holds. Raises `Refused(not_a_number)`."""
+    """Parse a value as a signed 64-bit decimal integer. Raises `Refused(not_a_number)`."""
     if len(value) <= _NUMBER_BYTES_MAX:
         try:
             number = int(value)
         except ValueError:
             pass
         else:
-            # int() also takes spaces, underscores, "+1" and "007". The store takes a number only as it prints it.
+            # int() also accepts spaces, underscores, "+1" and "007", but the store requires the canonical form.
             if (b"%d" % number == value or value == b"-0") and INT64_MIN <= number <= INT64_MAX:
                 return number
-    # Stored responses have these words, so they never change (`state/txn.py`). The same holds for those of `sum_after`.
+    # Do not reword this message or those in `apply_add`: they are replicated state (see `versions.py`).
     raise Refused("the value is no signed 64-bit decimal number", code="not_a_number")
 
 
 def sum_after(add: Add, value: bytes | None) -> int:
-    """Return the number after `add`. `value` is the one before, or None if the key is absent.
+    """Return the result of applying `add` to `value`, which is None if the key does not exist.
 
     Raises `Refused`: `not_a_number`, `overflow`, `out_of_range`.
     """
@@ -42,11 +42,13 @@ def sum_after(add: Add, value: bytes | None) -> int:
 
 
 def combine(first: Add, second: Add) -> Add:
-    """Return one `Add` that does both. It is refused exactly if one of the two would be.
+    """Merge two additions into a single `Add` that fails if and only if either of them would.
 
-    Let v be the value before. The first needs min1 <= v + d1 <= max1, the second min2 <= v + d1 + d2 <= max2. With d2
-    added, the first condition also bounds the sum v + d1 + d2. A missing bound is that of 64 bits. Raises `Refused` if
-    no value passes both, or if the sum of both deltas does not fit into 64 bits.
+    For an initial value v, the first requires min1 <= v + d1 <= max1 and the second min2 <= v + d1 + d2 <= max2.
+    Shifting the first pair of bounds by d2 makes both apply to the final sum. Missing bounds default to the 64-bit
+    range.
+
+    Raises `Refused` if no value satisfies both, or if the combined delta overflows 64 bits.
     """
     delta = first.delta + second.delta
     low1 = INT64_MIN if first.min is None else first.min
@@ -57,5 +59,5 @@ def combine(first: Add, second: Add) -> Add:
     if low > high:
         raise Refused("no sum is within the bounds of both additions", code="out_of_range", key=first.key)
     if not INT64_MIN <= delta <= INT64_MAX:
-        raise Refused("both additions together do not fit into 64 bits", code="overflow")
+        raise Refused("the combined delta of the two additions does not fit in 64 bits", code="overflow")
     return Add(first.key, delta, low if low > INT64_MIN else None, high if high < INT64_MAX else None)

@@ -1,7 +1,7 @@
-"""The hashes by which nodes, clients and backups compare their records and access keys.
+"""Hashes used to compare records and access keys across nodes, clients and backups.
 
-The digest of a store is a hash over the hashes of its pages. A page ends with the record that makes it
-`DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes.
+A store's digest is the hash of its page hashes. A page ends as soon as it reaches `DIGEST_RECORDS_MAX` records or
+`DIGEST_BYTES_MAX` bytes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _LENGTHS = struct.Struct(">II")
 
 
 class RecordsHash:
-    """A hash over records in the order of keys. `size_bytes` is the size of these records."""
+    """An incremental hash of records in key order. `size_bytes` is the total size of the records added."""
 
     __slots__ = ("_hash", "size_bytes")
 
@@ -38,7 +38,7 @@ class RecordsHash:
 
 
 class PagedHash:
-    """The digest of a whole store. It takes single records or whole pages."""
+    """The digest of a whole store, computed from individual records or from page hashes."""
 
     def __init__(self) -> None:
         self._whole = RecordsHash()
@@ -54,7 +54,7 @@ class PagedHash:
 
     def add_page(self, digest: bytes, count: int) -> None:
         if not count:
-            return  # the last page of the store was full, and this one after it is empty
+            return  # ignore the empty page that follows an exactly full last page
         self._whole.add(b"", digest)
         self.count += count
 
@@ -69,6 +69,6 @@ class PagedHash:
 
 
 def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
-    """Return a hash of access keys and revoked certificates. Their order does not matter."""
+    """Return an order-independent hash of the access keys and certificate revocations."""
     ordered = sorted(keys, key=lambda key: key.name), sorted(revoked.items())
     return hashlib.sha256(msgpack.encode(ordered)).digest()

@@ -1,17 +1,17 @@
-"""All errors that kvstore raises for its users. Each has a stable code.
+"""The exceptions that kvstore raises, and their error codes.
 
-There are three families, because a caller can do three different things:
+Errors fall into three families, according to what the caller can do:
 
-- `Refused`: the store understood the request and refused it. Nothing changed. Correct the request, or what it met.
-- `Unavailable`: the request did not take effect. It may succeed later. The client retries it until its timeout.
-- `OutcomeUnknown`: the request may have taken effect or not. Read the records before you decide what to do.
+- `Refused`: the store rejected the request, and nothing changed. Fix the request, or the condition that it ran into.
+- `Unavailable`: the request did not take effect, but may succeed later. The client retries until it times out.
+- `OutcomeUnknown`: the request may or may not have taken effect. Read the records before deciding what to do.
 
-Operators meet a fourth one, `StartupError`: a process that cannot start says why, and what to do.
+Operators may also see `StartupError`, which explains why a process cannot start and how to fix it.
 
-The errors that programs often handle have a class of their own, such as `Conflict`. The code decides the class, as the
-number of an `OSError` does: `Refused("…", code="conflict")` is a `Conflict`.
+Commonly handled errors have their own subclass. As with `OSError` and errno, the code selects the subclass:
+`Refused("…", code="conflict")` is a `Conflict`.
 
-A code never changes its meaning, but a message may change. `CODES` lists all codes.
+Codes are stable, whereas messages may change. `CODES` lists every code.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from typing import Self
 
 from kvstore.protocol.keys import show_key
 
-# A message shows this many characters of a key.
+# Keys in error messages are truncated to this many characters.
 _SHOWN_MAX = 200
 
 
 class KvError(Exception):
-    """Base of all kvstore errors.
+    """Base class for all kvstore errors.
 
-    - `code`: stable, for programs.
-    - `message`: what happened and what to do next, for people.
-    - `operation`: the path to the refused operation of a transaction. `(2,)` is its third operation, and `(2, 0)` is
-      the first one of the transaction that is nested there. Empty if the error is not about a single operation.
-    - `key`: the key, or the start of the range, that the error is about. None if it is not about one.
+    - `code`: a stable, machine-readable identifier.
+    - `message`: a description of what happened and what to do next.
+    - `operation`: the path to the rejected operation in a transaction. `(2,)` is the third operation, and `(2, 0)` is
+      the first operation of the transaction nested there. Empty if no single operation caused the error.
+    - `key`: the affected key or the start of the affected range, if any.
     """
 
     default_code = "internal"
@@ -55,20 +55,21 @@ class KvError(Exception):
 
 
 class Refused(KvError):
-    """The store refuses the request, and nothing has changed. Unless the refusal `is_transient`, a retry will not
-    help."""
+    """The store rejected the request, and nothing changed. Retrying will not help unless `is_transient` is true."""
 
     default_code = "invalid_request"
 
     @property
     def is_transient(self) -> bool:
-        """True if the same request can succeed later, for example when a full store has room again, or when the client
-        has read its rotated secret. Some causes last until an operator acts, so limit your retries."""
+        """Whether the same request can succeed later, for example after space is freed or a rotated secret is reloaded.
+
+        Some causes persist until an operator intervenes, so limit your retries.
+        """
         return self.code in _TRANSIENT_CODES
 
 
 class Conflict(Refused):
-    """Another client changed what a transaction read, so it wrote nothing. `key` is one of the keys that changed."""
+    """A transaction was aborted because another client changed data that it read. `key` is one of the changed keys."""
 
     default_code = "conflict"
 
@@ -86,26 +87,25 @@ class NotANumber(Refused):
 
 
 class RecordExists(Refused):
-    """There is a record at `key`, and this write may only create one."""
+    """A create-only write found an existing record at `key`."""
 
     default_code = "record_exists"
 
 
 class RecordMismatch(Refused):
-    """The record at `key` does not fit the type of the collection through which it was read."""
+    """The record at `key` does not match the type of the collection it was read from."""
 
     default_code = "record_mismatch"
 
 
 class LeaseNotFound(Refused):
-    """The lease has expired, was revoked, or never existed. `key` names the record that was to be attached to it, if
-    any."""
+    """The lease has expired, was revoked, or never existed. `key` is the record being attached to it, if any."""
 
     default_code = "lease_not_found"
 
 
 class AccessDenied(Refused):
-    """The client's access key lacks a right. The message says which."""
+    """The client's access key lacks a required permission, which the message names."""
 
     default_code = "access_denied"
 
@@ -148,7 +148,7 @@ class StartupError(KvError):
 
 
 class InternalError(KvError):
-    """A bug in kvstore. The node stops, so that its state does not differ from that of the others."""
+    """A bug in kvstore. The node stops rather than diverge from the other replicas."""
 
     default_code = "internal"
 
@@ -157,34 +157,34 @@ _CLASSES: dict[str, type[KvError]] = {
     kind.default_code: kind for kind in (*Refused.__subclasses__(), *Unavailable.__subclasses__())
 }
 
-# All codes, by family. Put a new code into the family whose advice fits it.
+# All error codes, by family. Choose the family of a new code by what the caller should do about it.
 REFUSED_CODES = frozenset(
     {
-        "invalid_request",  # a field has a value that it cannot have
-        "malformed_frame",  # the bytes are not a frame of the native protocol
-        "unknown_request",  # this node does not know this kind of request
+        "invalid_request",  # a field has an invalid value
+        "malformed_frame",  # not a valid frame of the native protocol
+        "unknown_request",  # the node does not support this request type
         "frame_too_large",
         "version_mismatch",  # the peer speaks another protocol version
-        "wrong_cluster",  # the cluster id or token is that of another cluster
-        "tls_required",  # a connection without TLS came to a port that needs it
-        "tls_not_offered",  # a connection with TLS came to a port that has none
-        "tls_failed",  # the handshake failed, and not because of a certificate
-        "certificate_missing",  # the other side wants one
-        "certificate_untrusted",  # it is not signed by a CA that the other side trusts
+        "wrong_cluster",  # the cluster id or token belongs to another cluster
+        "tls_required",  # plaintext connection to a TLS port
+        "tls_not_offered",  # TLS connection to a plaintext port
+        "tls_failed",  # the handshake failed for a reason unrelated to certificates
+        "certificate_missing",  # the peer requires a certificate
+        "certificate_untrusted",  # not signed by a CA that the peer trusts
         "certificate_expired",
         "certificate_not_valid_yet",
-        "certificate_mismatch",  # it has another name
+        "certificate_mismatch",  # issued for a different name
         "certificate_revoked",
-        "certificate_wrong_purpose",  # it is for a node, a client or a server, and another one is needed
+        "certificate_wrong_purpose",  # issued for the wrong role (node, client or server)
         "too_many_revocations",
-        "certificate_refused",  # the other side does not accept it, and does not say exactly why
-        "unauthenticated",  # the client shows no access key, or one that is unknown or removed, or a wrong secret
-        "access_denied",  # the access key lacks a right, which the message names
+        "certificate_refused",  # rejected by the peer without a specific reason
+        "unauthenticated",  # the access key is missing, unknown or removed, or the secret is wrong
+        "access_denied",  # the access key lacks a required permission
         "access_key_exists",
         "access_key_unknown",
-        "access_key_rotating",  # two secrets of the key are valid already
+        "access_key_rotating",  # the key already has two valid secrets
         "too_many_access_keys",
-        "admin_key_needed",  # without an admin key, nobody could change access keys any more
+        "admin_key_needed",  # the change would leave the cluster without an admin key
         "key_too_large",
         "key_empty",
         "value_too_large",
@@ -194,46 +194,46 @@ REFUSED_CODES = frozenset(
         "too_many_operations",
         "invalid_range",
         "duplicate_key",  # a key written more than once in one transaction
-        "not_a_number",  # an Add met a value that is not a signed 64-bit decimal number
-        "out_of_range",  # Add would leave [min, max]
-        "overflow",  # Add would leave the signed 64-bit range
+        "not_a_number",  # Add on a value that is not a signed 64-bit decimal integer
+        "out_of_range",  # the result of Add would be outside [min, max]
+        "overflow",  # the result of Add would be outside the signed 64-bit range
         "lease_not_found",  # it was never granted, was revoked, or has expired
         "lease_exists",
-        "record_exists",  # an Append, or a put of an access key that may only append there, has met a record
-        "record_mismatch",  # a record does not fit the type of its collection; only the client finds this
+        "record_exists",  # an Append, or a put with append-only permission, would overwrite a record
+        "record_mismatch",  # a record does not match its collection's type (raised by the client)
         "lock_not_held",
-        "quota_exceeded",  # the store is as large as its quota allows: it refuses new lasting records
-        "lease_full",  # too many records under one lease
+        "quota_exceeded",  # the store has reached its quota and rejects new persistent records
+        "lease_full",  # too many records attached to one lease
         "too_many_leases",
         "too_many_watches",  # on one connection
         "revision_compacted",
         "revision_in_future",
-        "history_diverged",  # the cluster has lost revisions that a follower of backups has seen
-        "backup_behind",  # a compaction would forget changes that a follower of backups has not saved yet
-        "export_ended",  # the node from which a backup is read has closed its export
+        "history_diverged",  # the cluster has lost revisions that a backup follower has seen
+        "backup_behind",  # compaction would discard changes that a backup follower has not saved yet
+        "export_ended",  # the node closed the export that a backup was reading
         "session_expired",  # unknown or expired session
-        "stale_sequence",  # the client has said before that it needs no response to this request
+        "stale_sequence",  # the client has already acknowledged this sequence number
         "too_many_sessions",
-        "session_full",  # too many responses that the client has not acknowledged
-        "conflict",  # others have changed what an optimistic transaction read
+        "session_full",  # too many unacknowledged responses
+        "conflict",  # data read by an optimistic transaction has since changed
         "member_exists",
         "member_unknown",
-        "node_identity_changed",  # a known name came back with another node id
-        "member_unreachable",  # the leader does not hear from this member
+        "node_identity_changed",  # a known member reconnected with a different node id
+        "member_unreachable",  # the leader has no contact with this member
         "wrong_node",  # another node responds at the member's address
         "would_lose_quorum",
         "not_learner",
         "not_voter",  # a learner cannot become leader
         "not_caught_up",
-        "snapshot_declined",  # a peer that is being repaired waits for another snapshot, which is no cause for an alarm
+        "snapshot_declined",  # a peer under repair is waiting for a different snapshot; raises no alarm
         "cannot_remove_leader",
-        "backup_damaged",  # cut, changed, or not a backup
-        "backup_unauthenticated",  # not signed with the given key: forged, of 2.0.0 or earlier, or made without keys
+        "backup_damaged",  # truncated, modified, or not a backup
+        "backup_unauthenticated",  # not signed with the given key: forged, unsigned, or from 2.0.0 or earlier
         "backup_format_newer",
         "backup_format_older",
-        "backup_incomplete",  # the directory of backups does not have the state that was asked for
-        "backup_time_unclear",  # a commit may have been before the time that was asked for, or after it
-        "backup_revision_unclear",  # the cluster has had this revision twice, because its disks were rolled back
+        "backup_incomplete",  # the backup directory does not contain the requested state
+        "backup_time_unclear",  # a commit could be either before or after the requested time
+        "backup_revision_unclear",  # the revision was used twice because the cluster's disks were rolled back
     }
 )
 UNAVAILABLE_CODES = frozenset(
@@ -242,19 +242,19 @@ UNAVAILABLE_CODES = frozenset(
         "not_leader",
         "no_leader",
         "overloaded",
-        "storage_failed",  # the disk of this node is full or broken: it refuses writes and still serves local reads
+        "storage_failed",  # the node's disk is full or failing; it rejects writes but still serves local reads
         "shutting_down",
         "membership_busy",  # one membership change at a time
-        "not_a_member",  # only between nodes: one that joins is refused until it was added
+        "not_a_member",  # between nodes only: a joining node is rejected until it has been added
         "transfer_failed",
-        "timeout",  # no response came in time
+        "timeout",
         "closed",
-        "lock_held",  # others held the lock for as long as this caller would wait
-        "lock_lost",  # the lease of the lock has expired
-        "upgrade_pending",  # not all members understand this feature yet
+        "lock_held",  # the lock was not released before the wait timed out
+        "lock_lost",  # the lock's lease has expired
+        "upgrade_pending",  # not all members support this feature yet
     }
 )
-# Refusals of a connection. Each handshake fails in the same way until credentials or settings change.
+# Handshake errors, which recur on every connection attempt until the credentials or settings change.
 HANDSHAKE_CODES = frozenset(
     {
         "wrong_cluster",
@@ -273,10 +273,10 @@ HANDSHAKE_CODES = frozenset(
         "certificate_wrong_purpose",
     }
 )
-# The cause of these refusals is outside the request, so the same request can succeed later.
+# These errors are not caused by the request itself, so it may succeed later.
 _TRANSIENT_CODES = HANDSHAKE_CODES | {
     "conflict",
-    "revision_compacted",  # a request that reads in parts was too slow
+    "revision_compacted",  # a paginated read was too slow
     "quota_exceeded",
     "too_many_leases",
     "too_many_sessions",
@@ -289,32 +289,31 @@ STARTUP_CODES = frozenset(
         "data_dir_in_use",
         "data_format_newer",
         "data_format_older",
-        "data_dir_not_empty",  # a new node needs an empty directory, and this one has files of something else
+        "data_dir_not_empty",  # a new node requires an empty directory
         "data_dir_mismatch",  # the directory belongs to another node or cluster
         "wal_damaged",
         "state_damaged",
         "address_in_use",
         "address_not_loopback",
-        "certificate_unusable",  # a file is missing, or is not what it should be
-        "key_unusable",  # this is not a key for encrypted backups, or not the one for this backup
+        "certificate_unusable",  # a certificate file is missing or invalid
+        "key_unusable",  # not a backup encryption key, or the wrong one for this backup
         "key_mismatch",  # the private key belongs to another certificate
-        "not_installed",  # a package that only the extra `server` brings, or a feature that only Unix has
-        "engine_unsupported",  # another version of pysyncobj than the one that `raft/engine.py` was written for
+        "not_installed",  # requires the `server` extra, or a Unix-only feature
+        "engine_unsupported",  # `raft/engine.py` does not support the installed pysyncobj version
         "removed_from_cluster",
-        "file_not_private",  # other users of the machine can read a file with a secret
+        "file_not_private",  # a file containing a secret is readable by other users
     }
 )
 CODES = REFUSED_CODES | UNAVAILABLE_CODES | UNKNOWN_CODES | STARTUP_CODES | {"internal"}
 
 
 def reports_corruption(code: str, message: str) -> bool:
-    """Return whether a node has failed because of a wrong checksum, so that a retry there is useless."""
+    """Return whether an error reports a checksum failure, in which case retrying on the same node is pointless."""
     return code == "storage_failed" and "Corruption" in message
 
 
 def error_for(code: str, message: str, operation: tuple[int, ...] = ()) -> KvError:
-    """Return the error for a code that came from another process. A code that this version does not know is
-    `Refused`."""
+    """Build the exception for an error code received from another process. Unknown codes map to `Refused`."""
     if code in UNAVAILABLE_CODES:
         return Unavailable(message, code=code)
     if code in UNKNOWN_CODES:

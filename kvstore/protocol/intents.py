@@ -1,7 +1,7 @@
-"""The requests for write intents. After a conflict, a transaction names its keys, and other writes of them wait.
+"""Write intent requests. After a conflict, a transaction can declare its keys so that competing writes wait for it.
 
-The requests travel to the leader in an `Intent` frame, and never reach the log. The response to each is a `DoneResult`.
-`server/writes/intents.py` has the rules.
+The requests are sent to the leader in an `Intent` frame and never enter the log. Each returns a `DoneResult`. See
+`server/writes/intents.py` for the rules.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from msgspec import Meta, Raw, Struct
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Add, Append, Delete, Put, Txn
 
-# Writes of other clients wait for an intent. They must still be done within their default timeout, 5 s.
+# Writes that wait for an intent must still complete within the default timeout of 5 s.
 HOLD_MS_MAX = 2_000
-# The longest timeout of a call.
+# The maximum timeout of a client call.
 WAIT_MS_MAX = 3_600_000
-# The leader compares each new intent with all others. A transaction that uses more gets one for a part of its keys.
+# Limited because the leader compares each new intent with all others. A larger transaction declares only some keys.
 INTENT_KEYS_MAX, INTENT_RANGES_MAX, INTENT_BYTES_MAX = 256, 8, 64 * 1024
 
 _Keys = Annotated[tuple[bytes, ...], Meta(max_length=INTENT_KEYS_MAX)]
 
 
 class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=70):
-    """Ask for a write intent. `count` in the response is 1 if it is granted, and 0 if it was dropped while it waited.
+    """Acquire a write intent. `count` in the response is 1 if it was granted, or 0 if it was dropped while waiting.
 
-    - `session`, `number`: the client's session, and a number of its choice. Together they name the intent.
+    - `session`, `number`: the client's session and a number of its choice, which together identify the intent.
     - `reads`, `ranges`, `writes`: the keys and ranges that the transaction reads, and the keys that it writes.
-    - `wait_ms`: how long to wait for the intent. `hold_ms`: how long the intent may last.
-    - `early`: respond before the earlier writes are applied. Local reads of `RunCommands` on this connection wait for
-      these writes instead, so a gateway can start its scripts meanwhile.
+    - `wait_ms`, `hold_ms`: the maximum time to wait for the intent, and to hold it.
+    - `early`: respond before earlier writes are applied. Local `RunCommands` reads on this connection wait for those
+      writes instead, which lets a gateway start its scripts in the meantime.
     """
 
     session: int
@@ -46,9 +46,9 @@ class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class IntentEnd(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
-    """Release an intent, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
+    """Release an intent, or stop waiting for it. `seq` is the sequence number of the commit just sent, or 0.
 
-    `count` in the response is 1 if the intent has held back a write or another intent.
+    `count` in the response is 1 if the intent delayed a write or another intent.
     """
 
     session: int
@@ -66,17 +66,17 @@ def encode_intent(request: Struct) -> bytes:
 
 
 def decode_intent(request: Raw) -> IntentRequest:
-    """Return the request. Raises `Refused`: `request_too_large`, `invalid_request`."""
+    """Decode an intent request. Raises `Refused`: `request_too_large`, `invalid_request`."""
     if len(request) > INTENT_BYTES_MAX:
-        raise Refused(f"a request for a write intent has at most {INTENT_BYTES_MAX} bytes", code="request_too_large")
+        raise Refused(f"a write intent request must not exceed {INTENT_BYTES_MAX} bytes", code="request_too_large")
     try:
         return _decoder.decode(request)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Refused(f"not a valid request for a write intent: {error}") from None
+        raise Refused(f"not a valid write intent request: {error}") from None
 
 
 def written_keys(request: object) -> Iterator[bytes]:
-    """Yield the single keys that a request may write. For an `Append`, yield a key at the end of its prefix."""
+    """Yield the individual keys that a request may write. For an `Append`, yield a key at the end of its prefix."""
     if isinstance(request, Txn):
         for operation in (*request.success, *request.failure):
             yield from written_keys(operation)

@@ -1,9 +1,9 @@
-"""Checks of a request that need no state: sizes, numbers, and what may stand where.
+"""Stateless validation of requests: sizes, numeric ranges and structure.
 
-The client and the node call `check_mutation` and `check_read` before a request goes any further. So a request that
-fails here never reaches the log. Errors that depend on the state, such as a missing lease, are found by `apply`.
+Both clients and nodes call `check_mutation` and `check_read` up front, so a request that fails here never reaches the
+log. Errors that depend on the state, such as a missing lease, are detected by `apply`.
 
-An object that is not a request at all, such as a string among the operations, is a mistake of the program: `TypeError`.
+Passing an object of the wrong type, such as a string in place of an operation, raises `TypeError`.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ from kvstore.protocol.model import (
     Txn,
 )
 
-# A node's name, and the id of its log. Both go into file names and log lines.
+# Node names and node ids must be safe to use in file names and log messages.
 _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _SHA256_BYTES = 32
-_YEAR_10000_S = 253_402_300_800  # no certificate can name a later time
+_YEAR_10000_S = 253_402_300_800  # certificates cannot represent later dates
 _VALUE = Target.VALUE
 _ANY_SUFFIX = model.append_key(b"", 0)
-# The name of the only node of a store that runs inside a program.
+# The name of the single node in an embedded store.
 EMBEDDED_NODE = "embedded"
 
 
 def check_mutation(request: model.Mutation, size_bytes: int) -> None:
-    """Raise `Refused` if the request breaks a limit. `size_bytes` is its encoded size."""
+    """Raise `Refused` if the request is invalid or exceeds a limit. `size_bytes` is its encoded size."""
     if size_bytes > model.REQUEST_BYTES_MAX:
         raise request_too_large(size_bytes)
     kind = type(request)
@@ -76,7 +76,7 @@ def request_too_large(size_bytes: int) -> Refused:
 
 
 def check_read(request: model.Read, size_bytes: int) -> None:
-    """Raise `Refused` if the request breaks a limit, or if it is a transaction that also writes."""
+    """Raise `Refused` if the request is invalid, exceeds a limit, or is a transaction that writes."""
     if type(request) is Range and size_bytes <= model.REQUEST_BYTES_MAX:  # by far the most frequent read
         _check_operation(request, ())
         return
@@ -92,67 +92,70 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         _check_range(request.start, request.end, ())
         if not 0 < request.limit <= model.DIGEST_RECORDS_MAX or not 0 < request.revision <= INT64_MAX:
             raise Refused(
-                f"a digest needs a revision, and 1 to {model.DIGEST_RECORDS_MAX} records", code="invalid_request"
+                f"a digest requires a revision and a limit of 1 to {model.DIGEST_RECORDS_MAX} records",
+                code="invalid_request",
             )
         if not 0 < request.limit_bytes <= model.DIGEST_BYTES_MAX:
-            raise Refused(f"a page of a digest has 1 to {model.DIGEST_BYTES_MAX} bytes", code="invalid_request")
+            raise Refused(f"limit_bytes of a digest must be from 1 to {model.DIGEST_BYTES_MAX}", code="invalid_request")
         return
     if isinstance(request, model.CountSizes):
         _check_range(request.start, request.end, ())
         if not 0 <= request.prefix_bytes <= len(request.start):
-            raise Refused("the prefix of a count must be a part of its first key", code="invalid_request")
+            raise Refused("prefix_bytes must be between 0 and the length of the start key", code="invalid_request")
         return
     if isinstance(request, model.Export):
         if min(request.export, request.page, request.limit) < 0 or request.limit > model.EXPORT_RECORDS_MAX:
             raise Refused(
-                f"an export takes no negative numbers, and at most {model.EXPORT_RECORDS_MAX} records in a page",
+                f"export, page and limit must not be negative, and limit must not exceed {model.EXPORT_RECORDS_MAX}",
                 code="invalid_request",
             )
         if request.page and not request.export:
-            raise Refused("an export begins with its page 0", code="invalid_request")
+            raise Refused("a new export must start at page 0", code="invalid_request")
         return
     if isinstance(request, model.ReadChanges):
         seen = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
         numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *seen)
         if min(numbers) < 0 or max(numbers) > INT64_MAX or request.skip >= 2**31:
-            raise Refused("a read of changes takes only the numbers that an earlier page has", code="invalid_request")
+            raise Refused(
+                "invalid position in ReadChanges; pass the values from the previous page", code="invalid_request"
+            )
         return
     if isinstance(request, (model.ListAccess, model.ListRevoked, model.Report)):
         return
     check_mutation(request, size_bytes)
     if isinstance(request, Txn) and not is_read_only(request):
-        raise Refused("a read may hold only ranges; send a transaction that writes as a write", code="invalid_request")
+        raise Refused("a read may contain only ranges; send this transaction as a write", code="invalid_request")
 
 
 def check_watch(start: bytes, end: bytes | None, from_revision: int, window_bytes: int) -> None:
-    """Raise `Refused` if the request breaks a limit, or if its range is empty."""
+    """Raise `Refused` if a watch request exceeds a limit or its range is empty."""
     _check_range(start, end, ())
     if end and end == start:
-        raise Refused("a watch's range is empty: its end is not above its start", code="invalid_range")
+        raise Refused("the watch range is empty: end must be greater than start", code="invalid_range")
     if not 0 <= from_revision <= INT64_MAX:
-        raise Refused(f"a revision is a number from 0 to 2^63 - 1, not {from_revision}", code="invalid_request")
+        raise Refused(f"revision must be from 0 to 2^63 - 1, not {from_revision}", code="invalid_request")
     if not model.WATCH_WINDOW_BYTES_MIN <= window_bytes <= model.WATCH_WINDOW_BYTES_MAX:
         raise Refused(
-            f"a watch's window is from {model.WATCH_WINDOW_BYTES_MIN} to {model.WATCH_WINDOW_BYTES_MAX} bytes, "
+            f"the watch window must be from {model.WATCH_WINDOW_BYTES_MIN} to {model.WATCH_WINDOW_BYTES_MAX} bytes, "
             f"not {window_bytes}",
             code="invalid_request",
         )
 
 
 def is_node_name(name: str) -> bool:
-    """Return True for 1 to 64 letters, digits, `.`, `_`, `-`. `.` and `..` are not names: they are directories."""
+    """Return whether `name` is 1 to 64 letters, digits, `.`, `_` or `-`, excluding the directories `.` and `..`."""
     return _NODE_NAME.fullmatch(name) is not None and name not in (".", "..")
 
 
 def check_member(member: model.Member) -> None:
-    """Raise `Refused` if the other members could not use what this one says of itself.
+    """Raise `Refused` if a member's name, node id or addresses are invalid.
 
-    A member without an address for clients is allowed. It serves no clients.
+    The client address may be empty, in which case the member serves no clients.
     """
     for what, name in (("name", member.name), ("node id", member.node_id)):
         if not is_node_name(name):
             raise Refused(
-                f"{_shortened(name)} is not a {what}: use 1 to 64 letters, digits, '.', '_', '-'",
+                f"{_shortened(name)} is not a valid {what}: use 1 to 64 letters, digits, '.', '_', '-'",
                 code="invalid_request",
             )
     check_address(member.peer_address)
@@ -161,7 +164,6 @@ def check_member(member: model.Member) -> None:
 
 
 def _shortened(text: str) -> str:
-    """Return a text in quotes, cut to a length that fits into a message."""
     return repr(text if len(text) <= 100 else f"{text[:100]}…")
 
 
@@ -169,8 +171,8 @@ def _check_grant(grant: GrantLease) -> None:
     _check_lease(grant.lease, 0)
     if not model.LEASE_TTL_MS_MIN <= grant.ttl_ms <= model.LEASE_TTL_MS_MAX:
         raise Refused(
-            f"a lease lives at least {model.LEASE_TTL_MS_MIN} ms and at most {model.LEASE_TTL_MS_MAX} ms, "
-            f"not {grant.ttl_ms}",
+            f"the lease TTL must be at least {model.LEASE_TTL_MS_MIN} ms and at most {model.LEASE_TTL_MS_MAX} ms, not "
+            f"{grant.ttl_ms}",
             code="invalid_request",
         )
 
@@ -178,46 +180,50 @@ def _check_grant(grant: GrantLease) -> None:
 def _check_access(request: SetAccess | model.AddSecret) -> None:
     if not is_node_name(request.name):
         raise Refused(
-            f"{_shortened(request.name)} is not a name for an access key: use 1 to 64 letters, digits, '.', '_', '-'"
+            f"{_shortened(request.name)} is not a valid access key name: use 1 to 64 letters, digits, '.', '_', '-'"
         )
     if isinstance(request, model.AddSecret):
         if not 0 < request.overlap_ms <= model.LEASE_TTL_MS_MAX:
-            raise Refused(f"two secrets can be valid for 1 to {model.LEASE_TTL_MS_MAX} ms, not {request.overlap_ms}")
+            raise Refused(f"the overlap must be from 1 to {model.LEASE_TTL_MS_MAX} ms, not {request.overlap_ms}")
         lengths = {_SHA256_BYTES}
     else:
         lengths = {0, _SHA256_BYTES} if request.is_new and request.name != model.ANYBODY else {0}
         prefixes = (*(request.read or ()), *(request.write or ()), *(request.append or ()))
         if not 0 <= (request.retention_ms or 0) <= model.LEASE_TTL_MS_MAX:
-            raise Refused(f"a retention is 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
+            raise Refused(f"the retention must be from 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
         longest = max(map(len, prefixes), default=0)
         if len(prefixes) > model.ACCESS_PREFIXES_MAX or longest > model.ACCESS_PREFIX_BYTES_MAX:
             raise Refused(
-                f"an access key has at most {model.ACCESS_PREFIXES_MAX} prefixes, of at most "
+                f"an access key may have at most {model.ACCESS_PREFIXES_MAX} prefixes of up to "
                 f"{model.ACCESS_PREFIX_BYTES_MAX} bytes each"
             )
     if len(request.secret) not in lengths:
-        raise Refused(f"the hash of a secret has {_SHA256_BYTES} bytes, and {model.ANYBODY!r} has no secret")
+        raise Refused(
+            f"the hash of a secret must be {_SHA256_BYTES} bytes long, and {model.ANYBODY!r} cannot have a secret"
+        )
 
 
 def _check_revocation(request: model.RevokeCertificates) -> None:
     if not request.name.isprintable() or not 0 < len(request.name.encode()) <= model.REVOKED_NAME_BYTES_MAX:
-        raise Refused(f"the name in a certificate is printable, and has 1 to {model.REVOKED_NAME_BYTES_MAX} bytes")
+        raise Refused(f"a certificate name must be printable and 1 to {model.REVOKED_NAME_BYTES_MAX} bytes long")
     if not 0 <= request.before_s < _YEAR_10000_S:
-        raise Refused(f"{request.before_s} is not a time in seconds since 1970")
+        raise Refused(f"{request.before_s} is not a valid Unix time in seconds")
 
 
 def _check_note(note: model.NoteBackup) -> None:
     if not (0 <= note.revision <= INT64_MAX and 0 <= note.age_ms <= INT64_MAX):
-        raise Refused("the revision and the age of a backup are numbers from 0 to 2^63 - 1")
+        raise Refused("a backup's revision and age must be from 0 to 2^63 - 1")
     if len(note.problem) > model.BACKUP_PROBLEM_LENGTH_MAX:
-        raise Refused(f"the problem of a backup has at most {model.BACKUP_PROBLEM_LENGTH_MAX} characters")
+        raise Refused(f"a backup's error message must not exceed {model.BACKUP_PROBLEM_LENGTH_MAX} characters")
 
 
 def _check_commands(request: RunCommands) -> None:
     if not 0 < len(request.root) <= model.COMMANDS_ROOT_BYTES_MAX:
-        raise Refused(f"the root of commands has 1 to {model.COMMANDS_ROOT_BYTES_MAX} bytes")
+        raise Refused(f"the root prefix must be 1 to {model.COMMANDS_ROOT_BYTES_MAX} bytes long")
     if len(request.blocks) > model.BLOCKS_MAX:
-        raise Refused(f"one request has at most {model.BLOCKS_MAX} blocks of commands", code="too_many_operations")
+        raise Refused(
+            f"a request may contain at most {model.BLOCKS_MAX} blocks of commands", code="too_many_operations"
+        )
     count = sum([len(block.commands) + len(block.watched) for block in request.blocks])
     if count > model.COMMANDS_MAX:
         raise Refused(
@@ -226,29 +232,29 @@ def _check_commands(request: RunCommands) -> None:
         )
     for block in request.blocks:
         if not (0 <= block.database < model.DATABASES and all(block.commands)):
-            raise Refused(f"a block needs commands, and a database from 0 to {model.DATABASES - 1}")
+            raise Refused(f"a block requires non-empty commands and a database from 0 to {model.DATABASES - 1}")
         if block.protocol not in (2, 3) or not 0 <= block.at_ms <= INT64_MAX or block.seed < 0:
-            raise Refused("a block has protocol 2 or 3, and no negative numbers")
+            raise Refused("a block requires protocol 2 or 3, and a non-negative at_ms and seed")
         if block.watched and not all(0 <= watched.database < model.DATABASES for watched in block.watched):
-            raise Refused(f"a database has a number from 0 to {model.DATABASES - 1}")
+            raise Refused(f"the database number must be from 0 to {model.DATABASES - 1}")
 
 
 def _check_lease_of_record(lease: int, path: tuple[int, ...]) -> None:
-    if not model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX:  # otherwise it is a time to live
+    if not model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX:  # a negative lease encodes a TTL
         _check_lease(lease, 0, path)
 
 
 def _check_lease(lease: int, least: int, path: tuple[int, ...] = ()) -> None:
     if not least <= lease <= model.LEASE_ID_MAX:
         raise Refused(
-            f"the id of a lease is a number from {least} to {model.LEASE_ID_MAX}, not {lease}",
+            f"the lease id must be from {least} to {model.LEASE_ID_MAX}, not {lease}",
             code="invalid_request",
             operation=path,
         )
 
 
 def is_read_only(txn: Txn) -> bool:
-    """Return True if no branch writes. Raises `Refused` if transactions are nested too deep."""
+    """Return whether no branch writes. Raises `Refused` if transactions are nested too deeply."""
     return _is_read_only(txn, (), 1)
 
 
@@ -274,8 +280,8 @@ def _check_depth(path: tuple[int, ...], depth: int) -> None:
 def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     _check_depth(path, depth)
     count = len(txn.compare) + len(txn.success) + len(txn.failure)
-    _check_count(count, path)  # first, because a request has room for half a million operations
-    # The client and the leader check every part. So the usual parts pass here, and only the others need a call.
+    _check_count(count, path)  # check before iterating: a request can contain half a million operations
+    # Hot path on both client and leader: validate common cases inline, and call the full checks only for the rest.
     for compare in txn.compare:
         if not (
             type(compare) is Compare
@@ -318,7 +324,7 @@ def _check_count(count: int, path: tuple[int, ...]) -> None:
 
 
 def _appended_key(prefix: bytes) -> bytes:
-    """Return a key of the length that an `Append` to this prefix creates."""
+    """Return a key as long as those that an `Append` creates under this prefix."""
     return prefix + _ANY_SUFFIX
 
 
@@ -339,7 +345,9 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
         _check_add(operation, path)  # type: ignore[arg-type]
     else:
         if not isinstance(operation, (Delete, Range)):
-            raise TypeError(f"an operation is a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_at(path)}")
+            raise TypeError(
+                f"an operation must be a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_at(path)}"
+            )
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
             raise Refused("limit and revision must not be negative", code="invalid_range", operation=path)
@@ -349,19 +357,25 @@ def _check_add(add: Add, path: tuple[int, ...]) -> None:
     _check_key(add.key, path)
     for name, number in (("delta", add.delta), ("min", add.min), ("max", add.max)):
         if number is not None and not INT64_MIN <= number <= INT64_MAX:
-            raise Refused(f"{name} of Add is not a signed 64-bit number", code="invalid_request", operation=path)
+            raise Refused(f"{name} of Add must be a signed 64-bit integer", code="invalid_request", operation=path)
     if add.min is not None and add.max is not None and add.min > add.max:
-        raise Refused("min of Add is above its max", code="invalid_request", operation=path)
+        raise Refused("min of Add must not exceed its max", code="invalid_request", operation=path)
 
 
 def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
     if type(compare) is not Compare:
-        raise TypeError(f"a compare is a Compare, not {type(compare).__name__}{_at(path)}")
+        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}{_at(path)}")
     _check_range(compare.key, compare.end, path)
     if isinstance(compare.operand, bytes) is not (compare.target is Target.VALUE):
-        raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request", operation=path)
+        raise Refused(
+            "the operand of a Compare must be bytes for VALUE and an integer otherwise",
+            code="invalid_request",
+            operation=path,
+        )
     if isinstance(compare.operand, int) and not INT64_MIN <= compare.operand <= INT64_MAX:
-        raise Refused("the operand of a compare is not a signed 64-bit number", code="invalid_request", operation=path)
+        raise Refused(
+            "the operand of a Compare must be a signed 64-bit integer", code="invalid_request", operation=path
+        )
 
 
 def _at(path: tuple[int, ...]) -> str:
@@ -388,4 +402,4 @@ def _check_range(start: bytes, end: bytes | None, path: tuple[int, ...]) -> None
         if len(key) > KEY_BYTES_MAX:
             raise _key_too_large(key, path)
     if end and end < start:
-        raise Refused("a range's end is below its start", code="invalid_range", operation=path)
+        raise Refused("the end of a range must not be less than its start", code="invalid_range", operation=path)

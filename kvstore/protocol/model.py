@@ -1,18 +1,17 @@
-"""The data types that all packages share: records, requests, results, events, members.
+"""Data types shared by all packages: records, requests, results, events and members.
 
-Requests and results are msgspec structs. They travel as msgpack arrays with a tag in front, so that one call in C both
-decodes and checks a request (`codec.py`). A tag never changes, and neither does the place of a field. A new field goes
-to the end and has a default. A struct with more fields than this version knows is refused as a whole, because two
-replicas must never read one entry differently.
+Requests and results are msgspec structs, encoded as tagged msgpack arrays so that a single C call both decodes and
+validates them (`codec.py`). Tags and field positions never change. New fields go at the end and must have a default. A
+struct with unknown fields is rejected, because replicas must never interpret an entry differently.
 
-Keys and values are bytes. An operation or a compare also takes text and tuples, and turns them into bytes at once
-(`keys.py`). Its `__init__` only tells that to type checkers.
+Keys and values are bytes. Operations and compares also accept strings and tuples, which they encode on construction
+(`keys.py`). Their `__init__` stubs exist only for type checkers.
 
-A **range** is `[start, end)`. With `end=None` it is the one key `start`, and with `end=b""` it has no upper bound.
-`prefix_end` returns the end of the range of a prefix.
+A **range** is `[start, end)`. `end=None` selects the single key `start`, and `end=b""` means no upper bound.
+`prefix_end` returns the `end` that selects a prefix.
 
-A **revision** is the number of a change of the store. Every transaction that changes something takes the next one.
-`create_revision`, `mod_revision` and `version` of a record mean what they mean in etcd.
+The **revision** is a store-wide counter, incremented by every transaction that changes data. A record's
+`create_revision`, `mod_revision` and `version` have the same meaning as in etcd.
 """
 
 from __future__ import annotations
@@ -36,79 +35,79 @@ from kvstore.protocol.keys import (
     value_bytes,
 )
 
-# --- limits. A request beyond one is refused, and the message names the limit ----------------------------------------
+# --- limits -----------------------------------------------------------------------------------------------------------
 
 VALUE_BYTES_MAX = 1024 * 1024
 REQUEST_BYTES_MAX = 1536 * 1024
 RESULT_BYTES_MAX = 1024 * 1024
 TXN_OPERATIONS_MAX = 1024
-# The responses that the store keeps for one session, until the client acknowledges them.
+# Unacknowledged responses stored per session.
 RESPONSES_MAX = 1024
-LEASE_TTL_MS_MIN = 1000  # the leader looks for expired leases once a second
+LEASE_TTL_MS_MIN = 1000  # the leader checks for expired leases once a second
 LEASE_TTL_MS_MAX = 10 * 365 * 24 * 3600 * 1000  # ten years: a record that should live longer needs no lease
-LEASE_KEYS_MAX = 16_384  # one log entry deletes all records of a lease
+LEASE_KEYS_MAX = 16_384  # all of a lease's records are deleted in one log entry
 LEASE_ID_MAX = 2**63 - 1
 LEASES_LISTED_MAX = 10_000
-# How many bytes of events a node may send to a watch before the client has consumed them. With less than the minimum,
-# the largest event with its `prev` would not fit. With more than the maximum, a forgotten watch would cost its client
-# too much memory.
+# The flow control window of a watch: how many bytes of events a node may send before the client consumes them. The
+# maximum bounds the client memory used by an abandoned watch.
 WATCH_WINDOW_BYTES_MIN, WATCH_WINDOW_BYTES_MAX = 64 * 1024, 16 * 1024 * 1024
-# How many records, and bytes of records, one request may scan in all its ranges and compares (`state/budget.py`). This
-# keeps a node busy for about 0.1 s: 1 us for a record, and 1 to 2 ms for a MiB from the disk. `apply` decides by this
-# limit and by those below, so they may only change together with the cluster's version.
+# How much one request may scan across all its ranges and compares (`state/budget.py`). This takes about 0.1 s, at 1 us
+# per record and 1 to 2 ms per MiB read from disk. The results of `apply` depend on these limits and the following ones,
+# so changing them requires a new cluster version.
 SCANNED_MAX = 100_000
 SCANNED_BYTES_MAX = 64 * 1024 * 1024
-# How many records, and bytes of records, one request may delete or replace. This also takes about 0.1 s (3 us for a
-# record, 2 ms for a MiB), and 80 MB of memory: a record is there as itself, in the write batch, and in RocksDB's
-# buffer.
+# How much one request may delete or replace. This takes about 0.1 s (3 us per record, 2 ms per MiB) and 80 MB of
+# memory, because each record is also copied into the write batch and into RocksDB's buffer.
 REPLACED_MAX = 25_000
 REPLACED_BYTES_MAX = 32 * 1024 * 1024
-LEASE_BYTES_MAX = REPLACED_BYTES_MAX  # of all records under one lease, with their keys: they are deleted together
-# How many records beyond their pages the ranges of one request may count for `RangeResult.count`. This is enough to say
-# "more than a thousand", and takes a millisecond.
+LEASE_BYTES_MAX = REPLACED_BYTES_MAX  # a lease's records, including keys, are deleted together
+# How far past its pages a request may look to compute `RangeResult.count`. This is enough to report "more than a
+# thousand", and takes a millisecond.
 COUNT_AHEAD_MAX = 1000
 COUNT_AHEAD_BYTES_MAX = 4 * 1024 * 1024
-# A page of a digest ends at the latest with the record that reaches one of these limits. A node reads and hashes such a
-# page in about 10 ms (1 us for a record, 2 ms for a MiB), and does nothing else meanwhile.
+# A digest page ends once it reaches either limit. Reading and hashing it takes about 10 ms (1 us per record, 2 ms per
+# MiB).
 DIGEST_RECORDS_MAX = 10_000
 DIGEST_BYTES_MAX = 4 * 1024 * 1024
-# Records in a page of an export. A node reads and encodes 4,000 small records in about 5 ms.
+# Records per export page. Reading and encoding 4,000 small records takes about 5 ms.
 EXPORT_RECORDS_MAX = 4_000
-# Access keys. Each node holds all of them in memory. A thousand are enough for some hundred programs and people. If a
-# key needs more prefixes, or longer ones, give its records a common prefix.
+# Every node keeps all access keys in memory. A thousand is enough for several hundred applications and users. If a key
+# needs more or longer prefixes, move its records under a common prefix.
 ACCESS_KEYS_MAX = 1_000
 ACCESS_PREFIXES_MAX = 64
 ACCESS_PREFIX_BYTES_MAX = 256
-# Names whose certificates are revoked. All of them fit into one result. X.509 allows 64 characters in a common name.
+# The whole revocation list must fit in one result. X.509 limits a common name to 64 characters.
 REVOKED_NAMES_MAX = 10_000
 REVOKED_NAME_BYTES_MAX = 64
 BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
-# Redis commands in one request. Programs often send thousands of commands as one transaction.
+# Redis commands per request. Applications often send thousands of commands in one transaction.
 COMMANDS_MAX = 10_000
-# A block that is too large for a request is uploaded in chunks (`kvstore/redis/internal/uploads.py`). Watched keys
-# count as arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work
-# anyway.
+# Limits for a block that is too large for one request and is uploaded in chunks (`kvstore/redis/internal/uploads.py`).
+# The whole block stays in memory while it runs, and more commands or arguments would exceed the work limit anyway.
+# Watched keys count as arguments.
 BLOCK_BYTES_MAX = 32 * 1024 * 1024
 BLOCK_COMMANDS_MAX = 100_000
 BLOCK_ARGUMENTS_MAX = 1_000_000
-# The records that one block writes and deletes. They take about 200 MB of memory until they are written.
+# Records that one block may write or delete. Buffering them takes about 200 MB.
 BLOCK_RECORDS_MAX = 250_000
-BLOCKS_MAX = 4_096  # a block that does not run still has a short response, and all responses must fit into a frame
+BLOCKS_MAX = 4_096  # even a skipped block gets a short response, and all responses must fit in one frame
 COMMANDS_ROOT_BYTES_MAX = 64
-DATABASES = 16  # as many as a Redis server has by default
-TXN_DEPTH_MAX = 8  # levels of nested transactions: more would only hide how many operations there are
+DATABASES = 16  # the Redis default
+TXN_DEPTH_MAX = 8  # deeper nesting would only obscure the number of operations
 INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 
-# A restored store begins this many revisions above its backup. That is more than the writes between a backup and its
-# restore: 10,000 writes a second need eleven days for it. The ids of leases are made of log indexes and have 63 bits.
-# They have room for ten thousand restores.
+# A restored store starts this many revisions after its backup, to skip any revisions used since. At 10,000 writes per
+# second, that covers eleven days. Lease ids are 63 bits and derived from log indexes, which allows for 10,000 restores.
 RESTORED_AHEAD = 10**10
-# A compaction waits this long for a follower of backups. After that, the space matters more than a gap.
+# How long compaction waits for a backup follower. After that, freeing space matters more than a gap in the backup.
 COMPACTION_WAIT_S = 60.0
 
 Fingerprint = tuple[int, int]
-"""A revision, and a checksum of all writes up to it. If the disks of a cluster are rolled back to an earlier copy, it
-uses the lost revisions again, but with other checksums. So a reader shows its last fingerprint when it continues."""
+"""A revision, and a checksum of all writes up to it.
+
+A cluster whose disks are rolled back reuses the lost revisions, but with different checksums. A reader detects this by
+sending its last fingerprint when it resumes.
+"""
 
 
 def prefix_end(prefix: Key) -> bytes:
@@ -118,14 +117,16 @@ def prefix_end(prefix: Key) -> bytes:
 
 
 def key_after(key: Key) -> bytes:
-    """Return the smallest key after `key`. `range(key_after(last), end)` goes on after `last`, and an `end` of
-    `key_after(last)` still includes `last`. For the largest possible key it returns `b""`, no bound."""
+    """Return the smallest key after `key`, or `b""` (no bound) if there is none.
+
+    Use `key_after(last)` as the start of a range to resume after `last`, or as the end to include it.
+    """
     key = key_bytes(key)
     return key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
 
 
 def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
-    """Return the key that an `Append` creates in this revision, after `number` other appends of its transaction.
+    """Return the key that an `Append` creates at `revision`. `number` is its index among the revision's appends.
 
     append_key(b"log/", 42)  # b"log/0000000000000000042-0000"
     """
@@ -141,13 +142,13 @@ def ends_like_append(key: bytes) -> bool:
 
 
 def append_position(key: bytes) -> Position:
-    """Return the revision and the number at the end of a key that an `Append` has created. The prefix may be missing.
+    """Parse the `Position` at the end of a key created by `Append`. The prefix may be omitted.
 
-    Raises `ValueError` if the key ends in another way.
+    Raises `ValueError` if the key does not end in a position.
     """
     found = POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:])
     if found is None:
-        raise ValueError(f"the key of an append ends like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
+        raise ValueError(f"an appended key must end like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
     return Position(int(found[1]), int(found[2]))
 
 
@@ -155,7 +156,7 @@ def append_position(key: bytes) -> Position:
 
 
 class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A key with its value, as it was at some revision. `version` counts its changes since it was created, from 1."""
+    """A key and its value at some revision. `version` starts at 1 and increases with each write to the key."""
 
     key: bytes
     value: bytes
@@ -166,24 +167,24 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
     @property
     def parts(self) -> tuple[KeyPart, ...]:
-        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        """The key as a tuple. Raises `ValueError` if it is not a tuple key."""
         return key_parts(self.key)
 
     @property
     def text(self) -> str:
-        """The value as text. Raises `ValueError` if it is not UTF-8."""
+        """The value as a string. Raises `ValueError` if it is not valid UTF-8."""
         return self.value.decode()
 
 
 # --- access keys -----------------------------------------------------------------------------------------------------
 
 ANYBODY = "anybody"
-"""The name of the access key for clients that show none. As long as there is no access key, they may do everything."""
+"""The name of the access key that applies to anonymous clients. They have full access until the first key is created.
+"""
 
 
 class AccessSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A secret that proves an access key. `sha256` is its hash. It expires when log time reaches `until_ms` (0: never).
-    `number` is never used again."""
+    """The hash of an access key's secret. It expires at log time `until_ms` (0: never). `number` is never reused."""
 
     number: int
     sha256: bytes
@@ -191,11 +192,13 @@ class AccessSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A client's name and its rights: the prefixes of the records that it may `read` and `write`, and whether it may do
-    everything (`admin`). `number` is never used again. While a secret is being replaced, two `secrets` are valid.
+    """A client's name and permissions.
 
-    Below the prefixes in `append`, the key may only create records, whatever `write` says. It may put them under a
-    lease only if that lease still lasts for `retention_ms`. With 0, it may use no lease there.
+    `read` and `write` list the prefixes that the client may access, and `admin` grants full access. `number` is never
+    reused. Two `secrets` are valid during a rotation.
+
+    Under the `append` prefixes, the client may only create records, regardless of `write`. It may attach them only to a
+    lease with at least `retention_ms` remaining, or to no lease at all if `retention_ms` is 0.
     """
 
     name: str
@@ -208,7 +211,7 @@ class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     retention_ms: int = 0
 
 
-# --- operations: requests of their own, or parts of a transaction ----------------------------------------------------
+# --- operations, standalone or in a transaction -----------------------------------------------------------------------
 
 
 class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
@@ -260,13 +263,14 @@ class SortBy(IntEnum):
 class Range(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
     """Read a key or a range.
 
-    - `limit`: the largest number of records in the result; 0: no limit. The size of a result is bounded in any case.
-      If `more` is true, records were left out. Read the next page from the key after the last one.
-    - `revision`: read the records as they were then; 0 is the newest revision.
-    - `count_only`: return no records, only their number. If `more` is true, the budget of the request ended before the
-      range did. The result then has one record, whose key is the last one that was counted.
-    - `count` in the result is the number of records in the whole range. If `more` is true, the store has looked at most
-      `COUNT_AHEAD_MAX` records beyond the page, so there may be more than `count`.
+    - `limit`: the maximum number of records to return, or 0 for no limit. The size of a result is always capped. If
+      `more` is true in the result, read the next page starting after the last key.
+    - `revision`: the revision to read at, or 0 for the latest.
+    - `count_only`: return only the number of records. If `more` is true, the request ran out of budget, and the result
+      contains a single record with the last key counted.
+
+    `count` in the result is the number of records in the whole range. If `more` is true, it is a lower bound, because
+    the store counts at most `COUNT_AHEAD_MAX` records past the page.
     """
 
     start: bytes
@@ -298,10 +302,9 @@ class Range(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):
-    """Add `delta` to a value that is a signed 64-bit decimal number. An absent key counts as 0. The lease is kept.
+    """Add `delta` to a value stored as a signed 64-bit decimal integer. A missing key counts as 0. The lease is kept.
 
-    The whole transaction is refused if the sum is outside `[min, max]` or does not fit into 64 bits, or if the value is
-    not a number.
+    The whole transaction is rejected if the value is not a number, or if the sum overflows or is outside `[min, max]`.
     """
 
     key: bytes
@@ -319,12 +322,13 @@ class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
 
 
 class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
-    """Create a record with `value`, under `lease` as in `Put`. The store chooses its key: `prefix`, the revision of the
-    transaction, and the number of appends that the transaction has done before (`append_key`). So the keys of one
-    prefix sort in the order of their commits.
+    """Create a record with a generated key. `value` and `lease` are as for `Put`.
 
-    It never overwrites. If a record has that key, the whole transaction is refused with `record_exists`. If a later
-    operation of the transaction writes or deletes the key, it is refused with `duplicate_key`.
+    The key consists of `prefix`, the transaction's revision, and the index of the append within the transaction
+    (`append_key`), so keys with the same prefix sort in commit order.
+
+    The whole transaction is rejected with `record_exists` if the key already exists, or with `duplicate_key` if a later
+    operation in it writes or deletes the key.
     """
 
     prefix: bytes
@@ -342,7 +346,7 @@ class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 class Target(IntEnum):
-    """The part of a record that a `Compare` looks at. `COUNT` is the number of records in its range."""
+    """The field that a `Compare` tests. `COUNT` is the number of records in its range."""
 
     VALUE = 0
     NUMBER = 1
@@ -367,7 +371,7 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     condition on `VALUE` is false whatever the relation.
 
     With `end`, the condition must hold for every record of the range. In an empty range it holds, except for `COUNT`.
-    `operand` is bytes or text for `VALUE`, and an int for all others.
+    `operand` is bytes or a string for `VALUE`, and an int for every other target.
     """
 
     key: bytes
@@ -390,11 +394,11 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
             force_setattr(self, "operand", value_bytes(operand, "operand"))
 
     def __bool__(self) -> bool:
-        raise TypeError("only the store knows whether a condition holds: write `if kv.txn(compare=[condition])`")
+        raise TypeError("a condition can only be evaluated by the store: use `if kv.txn(compare=[condition])`")
 
 
 def _encode_range(part: Delete | Range | Compare, start: str) -> None:
-    """Turn both ends of a range into bytes. `start` is the name of the field with its first key."""
+    """Encode both bounds of a range as bytes, in place."""
     force_setattr(part, start, key_bytes(getattr(part, start)))
     if part.end is not None:
         force_setattr(part, "end", key_bytes(part.end, "end"))
@@ -411,15 +415,14 @@ def present(key: Key) -> Compare:
 
 
 def unchanged(key: Key, revision: int) -> Compare:
-    """Return a condition that holds if the record was last written at `revision`, which is its `mod_revision`. With 0,
-    it holds if there is no record."""
+    """Return a condition that holds if the record's `mod_revision` equals `revision`. 0 matches a missing record."""
     return Compare(key, Target.MOD_REVISION, Relation.EQUAL, revision)
 
 
 class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
-    """If all conditions in `compare` hold, do the operations in `success`, otherwise those in `failure`.
+    """Run the `success` operations if all conditions in `compare` hold, and the `failure` operations otherwise.
 
-    All of it happens in one revision, or nothing does. A transaction may write a key only once.
+    All changes are applied atomically, in one revision. A transaction may write each key only once.
     """
 
     compare: tuple[Compare, ...] = ()
@@ -430,7 +433,7 @@ class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
 Operation = Union[Put, Delete, Range, Add, Append, Txn]
 
 
-# --- requests that are not operations --------------------------------------------------------------------------------
+# --- other requests ---------------------------------------------------------------------------------------------------
 
 
 class OpenSession(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
@@ -450,14 +453,16 @@ class ExpireSessions(Struct, array_like=True, forbid_unknown_fields=True, frozen
 
 
 class Compact(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=20):
-    """Forget the history before `revision`. Reads at an older revision are refused from then on."""
+    """Discard the history before `revision`. Subsequent reads at older revisions are rejected."""
 
     revision: int
 
 
 class GrantLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=21):
-    """Grant a lease. It expires when `ttl_ms` of log time have passed since its grant or its last keep-alive. `lease`
-    is an id that the client chooses; with 0 the store chooses one."""
+    """Grant a lease that expires `ttl_ms` of log time after the grant or the last keep-alive.
+
+    `lease` is the requested id, or 0 to let the store choose one.
+    """
 
     ttl_ms: int
     lease: int = 0
@@ -470,7 +475,7 @@ class RevokeLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class KeepLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=23):
-    """Renew a lease: its whole time to live begins anew."""
+    """Renew a lease for its full TTL."""
 
     lease: int
 
@@ -480,39 +485,39 @@ class ExpireLeases(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class RaiseVersion(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
-    """Raise the cluster's version, because all members understand it (`versions.py`). Only the leader proposes this."""
+    """Raise the cluster version once all members support it (`versions.py`). Only the leader proposes this."""
 
     version: int
 
 
 class SkipRevisions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=37):
-    """Go on `RESTORED_AHEAD` revisions higher, and forget the history. Only a recovery writes this into the log."""
+    """Advance the revision by `RESTORED_AHEAD` and discard the history. Only disaster recovery writes this entry."""
 
 
 class DescribeLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=25):
-    """Read how long a lease has to live. `keys` also asks for the keys of its records."""
+    """Read a lease's remaining TTL. With `keys`, also list the keys attached to it."""
 
     lease: int
     keys: bool = False
 
 
 class ListLeases(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=26):
-    """Read the ids of the leases above `after`, in order, at most `limit` of them (0: as many as a result holds)."""
+    """List up to `limit` lease ids greater than `after`, in order. A limit of 0 returns a full page."""
 
     after: int = 0
     limit: int = 0
 
 
 class SetAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=30):
-    """Create an access key, or change its rights.
+    """Create an access key, or change its permissions.
 
-    - `is_new`: create the key. `secret` is then the SHA-256 of its secret, or empty if only a certificate proves it.
-      Without `is_new`, the key must exist, and a right of None stays as it is.
-    - `read`, `write`: the prefixes of the records that the key may read and write. The prefix `b""` is all records.
-    - `admin`: whether the key may do everything.
-    - `append`, `retention_ms`: as in `AccessKey`.
+    - `is_new`: create the key. `secret` is then the SHA-256 of its secret, or empty for certificate-only
+      authentication. Without `is_new`, the key must exist, and fields set to None are left unchanged.
+    - `read`, `write`: the prefixes that the key may read and write. `b""` matches all records.
+    - `admin`: whether the key has full access.
+    - `append`, `retention_ms`: see `AccessKey`.
 
-    The key `ANYBODY` is for clients that show no key. It has no secret.
+    The `ANYBODY` key applies to anonymous clients and has no secret.
     """
 
     name: str
@@ -532,8 +537,7 @@ class RemoveAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class AddSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=32):
-    """Give an access key a second secret, by its SHA-256. The first one expires when `overlap_ms` of log time have
-    passed."""
+    """Add a second secret to an access key, given its SHA-256. The old one expires after `overlap_ms` of log time."""
 
     name: str
     secret: bytes
@@ -541,35 +545,36 @@ class AddSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class EndSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=33):
-    """End one of the two secrets of an access key. The other one then stays. `number` is that of `AccessSecret`."""
+    """Revoke one of an access key's two secrets by its `AccessSecret.number`. The other one becomes permanent."""
 
     name: str
     number: int
 
 
 class ListAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=34):
-    """Read the access keys whose name is above `after`, in order, as many as a result holds."""
+    """List a page of access keys in name order, starting after the name `after`."""
 
     after: str = ""
 
 
 class RevokeCertificates(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=48):
-    """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970. Revoked
-    certificates stay revoked. With 0, none of this name is revoked any more."""
+    """Revoke all certificates for `name` issued before the Unix time `before_s`.
+
+    The cutoff never moves backwards, except that 0 removes the revocation entirely.
+    """
 
     name: str
     before_s: int
 
 
 class ListRevoked(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=49):
-    """Read which certificates are revoked."""
+    """List the certificate revocations."""
 
 
 class Digest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):
-    """Read a hash over the first page of the records of `[start, end)` at a revision.
+    """Hash the first page of records in `[start, end)` at a revision.
 
-    The page ends with the record that makes it `limit` records, or `limit_bytes` of keys and records. So it ends at the
-    same record on every replica.
+    The page ends once it reaches `limit` records or `limit_bytes` (including keys), so all replicas hash the same page.
     """
 
     start: bytes
@@ -580,10 +585,10 @@ class Digest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 class Export(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=29):
-    """Read the next page of all records, as they were when the export began. Backups are made of this.
+    """Read the next page of a point-in-time export of all records. Used for backups.
 
-    `export` 0 begins an export. Pages are numbered from 0 and read in order. Only the last page can be read again.
-    `limit` is the largest number of records in a page, at most `EXPORT_RECORDS_MAX`. With 0, the node chooses it.
+    `export=0` starts a new export. Pages are numbered from 0 and read in order, and only the most recent one can be
+    reread. `limit` is the page size in records, up to `EXPORT_RECORDS_MAX`, or 0 to let the node choose.
     """
 
     export: int = 0
@@ -592,13 +597,13 @@ class Export(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=60):
-    """Read a page of all changes, with the times of their commits. `kvstore backup --follow` is made of this.
+    """Read a page of changes with their commit times. Used by `kvstore backup --follow`.
 
-    - The page begins in `revision`, after `skip` of its changes. With `revision` 0, it has no changes.
-    - It also has the leases that were granted or renewed at the log time `renewed_ms` or later. Of those at exactly
-      that time, it has only the ids above `after_lease`.
-    - If the cluster has lost `fingerprint` or `access_fingerprint`, the request is refused with `history_diverged`.
-    - `follower` is a random number of the reader. Compactions wait for it, so only the leader takes this request.
+    - The page starts at `revision`, skipping its first `skip` changes. If `revision` is 0, no changes are returned.
+    - It also lists the leases granted or renewed since log time `renewed_ms`. For exactly that time, only ids greater
+      than `after_lease` are included.
+    - The request fails with `history_diverged` if the cluster has lost `fingerprint` or `access_fingerprint`.
+    - `follower` is a random id for the reader. Compaction waits for the reader, so only the leader serves this request.
     """
 
     revision: int = 0
@@ -611,12 +616,15 @@ class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class Report(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=61):
-    """Read the `NodeReport` of the node that is asked."""
+    """Read the receiving node's `NodeReport`."""
 
 
 class CountSizes(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=62):
-    """Count the first page of the records of `[start, end)`, in groups. All keys of the range have the same first
-    `prefix_bytes` bytes. The group of a key is its next part after these (`keys.part_end`), if it goes on behind it."""
+    """Count the first page of records in `[start, end)`, grouped by key part.
+
+    All keys in the range share their first `prefix_bytes` bytes. A key is grouped by the part that follows this prefix
+    (`keys.part_end`), unless that is its last part.
+    """
 
     start: bytes
     end: bytes
@@ -624,10 +632,10 @@ class CountSizes(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class NoteBackup(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=63):
-    """Note that a backup is on its disk, or that it has failed with `problem`. This takes no revision.
+    """Record that a backup was saved, or that it failed with `problem`. Does not increment the revision.
 
-    The backup has the store at `revision`, as it was `age_ms` ago. With `following`, it is that of a follower of
-    backups. The leader sets `clock_ms` to its own time since 1970.
+    The backup contains the store at `revision`, as of `age_ms` ago. `following` is true if a backup follower wrote it.
+    The leader sets `clock_ms` to its own Unix time.
     """
 
     revision: int
@@ -638,9 +646,9 @@ class NoteBackup(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A key of a database that must not have changed since `revision`.
+    """A Redis key that must not have changed since `revision`.
 
-    0: there must be no such key. Below 0: there must have been none since the revision without the sign.
+    If `revision` is 0, the key must not exist. If it is negative, the key must not have existed since `-revision`.
     """
 
     database: int
@@ -649,14 +657,14 @@ class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """Redis commands that run one after the other, with nothing in between. Each is a tuple of its name and arguments.
+    """A sequence of Redis commands that runs atomically. Each command is a tuple of its name and arguments.
 
-    - `database`: the number of the database that they begin with.
-    - `protocol`: the version of Redis's protocol in which the client wants the replies, 2 or 3.
-    - `watched`: if one of these keys has changed, none of the commands runs.
-    - `at_ms`, `seed`: if a script has already run these commands on a copy of the records, its time, and the beginning
-      of its random numbers. With the same ones, they now do the same. 0: the store chooses. The script has the replies
-      already, so the response of a write with `at_ms` is empty.
+    - `database`: the initially selected database.
+    - `protocol`: the RESP version for the replies, 2 or 3.
+    - `watched`: if any of these keys has changed, none of the commands runs.
+    - `at_ms`, `seed`: the time and random seed with which a script already ran these commands on a copy of the records,
+      so that they have the same effect now. If 0, the store chooses. The script already has the replies, so a write
+      with `at_ms` gets an empty response.
     """
 
     database: int
@@ -668,22 +676,20 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 AT = b"_AT"
-"""If the block of a read begins with the command `_AT revision`, it reads the keys as they were at this revision. This
-command has no reply. If such a block has to go through the log, it gets `block_replies.CHANGED`: send it as a read
-again."""
+"""A read-only block that starts with `_AT revision` reads at that revision. The command itself has no reply. If the
+block has to go through the log, it returns `block_replies.CHANGED` and should be resent as a read."""
 
 EFFECTS = b"_EFFECTS"
-"""If the block of a write begins with the command `_EFFECTS packed`, it first writes the records that scripts have made
-(`kvstore/redis/internal/effects.py`). This command has no reply. If its conditions do not hold, the block gets
+"""A write block that starts with `_EFFECTS packed` first applies the writes computed by scripts
+(`kvstore/redis/internal/effects.py`). The command itself has no reply. If its conditions do not hold, the block returns
 `block_replies.CHANGED`."""
 
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):
-    """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:
-    whatever happens to one of them does not affect the others.
+    """Run Redis commands on the records under `root`. Blocks are independent and may come from different clients.
 
-    If a block writes a key under another client's write intent, the whole request waits. But with `defers`, only
-    the block that would wait is left out, and its response says so (`kvstore/server/writes/intents.py`).
+    If a block writes a key covered by another client's write intent, the whole request waits. With `defers`, only that
+    block is skipped, and its response reports this (`kvstore/server/writes/intents.py`).
     """
 
     root: bytes
@@ -692,8 +698,8 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 DEFERRED_BLOCK = 0
-"""The `protocol` of a block that the leader has put in the place of a deferred one. Its only argument is the key of the
-record that has a write intent. Clients cannot send such a block."""
+"""The `protocol` of the placeholder that the leader substitutes for a deferred block. Its only argument is the key
+covered by the write intent. Clients cannot send such a block."""
 
 
 Read = Union[
@@ -710,8 +716,7 @@ Read = Union[
     CountSizes,
     RunCommands,
 ]
-"""A request that changes nothing. A `Txn` is one only if all its operations are ranges, and `RunCommands` only if none
-of the commands writes."""
+"""A read-only request. A `Txn` qualifies if all its operations are ranges, and `RunCommands` if no command writes."""
 
 Mutation = Union[
     Operation,
@@ -734,8 +739,8 @@ Mutation = Union[
     NoteBackup,
     RunCommands,
 ]
-"""A request that may stand in a log entry. A `Range` is there if its transaction also writes, or if a client asks for a
-read in order with its writes."""
+"""A request that may appear in a log entry. This includes `Range`, for transactions that both read and write, and for
+reads that a client wants ordered with its writes."""
 
 
 # --- results ---------------------------------------------------------------------------------------------------------
@@ -772,11 +777,12 @@ class RangeResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
         return self.count > 0
 
     def is_from_backup(self, record: Record | None) -> bool:
-        """Return whether a record of this result comes from a backup, and was not written since the restore. None
-        stands for a missing record: a restore may have lost it.
+        """Return whether `record` was restored from a backup and has not been written since.
 
-        A restored store begins 10,000,000,000 revisions above its backup, and a recovery skips as many. So this is also
-        true after a recovery, and for a record that is older than that many changes.
+        Pass None for a missing record, to find out whether a restore may have lost it.
+
+        This relies on a restore skipping 10,000,000,000 revisions. It is therefore also true after a recovery, which
+        skips as many, and for a record that really is that many revisions old.
         """
         return self.revision - (record.mod_revision if record is not None else 0) >= RESTORED_AHEAD
 
@@ -794,7 +800,7 @@ class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
     @property
     def parts(self) -> tuple[KeyPart, ...]:
-        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        """The key as a tuple. Raises `ValueError` if it is not a tuple key."""
         return key_parts(self.key)
 
 
@@ -815,8 +821,7 @@ class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class SessionResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """The response to OpenSession, CloseSession and KeepSession. `ttl_ms`: a session expires after this time without a
-    request."""
+    """The response to OpenSession, CloseSession and KeepSession. `ttl_ms` is the session's idle timeout."""
 
     session: int
     ttl_ms: int
@@ -827,7 +832,7 @@ class CompactResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class DoneResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=21):
-    """The response to a request that has no result of its own. `count` is the number of things it acted on."""
+    """A generic success response. `count` is the number of items affected."""
 
     revision: int
     count: int = 0
@@ -842,8 +847,11 @@ class LeaseResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class LeaseStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=23):
-    """The response to DescribeLease. `key_count` is the number of its records; `keys` is empty unless asked for.
-    `owner` is the number of the access key that has granted the lease."""
+    """The response to DescribeLease.
+
+    `key_count` is the number of attached records, and `keys` is empty unless requested. `owner` identifies the access
+    key that granted the lease.
+    """
 
     lease: int
     ttl_ms: int
@@ -854,14 +862,14 @@ class LeaseStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class LeaseList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=24):
-    """The response to ListLeases. `more` is true if there are further leases after the last one."""
+    """The response to ListLeases. `more` is true if another page follows."""
 
     leases: tuple[int, ...]
     more: bool = False
 
 
 class DigestResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=25):
-    """The response to Digest. `last` is the last key of the page, or empty if it is the end of the range."""
+    """The response to Digest. `last` is the last key in the page, or empty at the end of the range."""
 
     revision: int
     digest: bytes
@@ -870,8 +878,10 @@ class DigestResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class BackupResult(Struct, frozen=True, gc=False):
-    """A finished backup of the store at `revision`. `digest` is the same that `kvstore verify` shows. `checksum` is
-    that of the revision's `Fingerprint`."""
+    """A completed backup of the store at `revision`.
+
+    `digest` matches the output of `kvstore verify`. `revision` and `checksum` together form a `Fingerprint`.
+    """
 
     revision: int
     records: int
@@ -882,8 +892,11 @@ class BackupResult(Struct, frozen=True, gc=False):
 
 
 class ExportPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=26):
-    """The response to Export. `revision` is that at which the export began. `size_bytes` is the size of all its records
-    together. `more` is true if another page follows. `checksum` is that of the revision's `Fingerprint`."""
+    """The response to Export.
+
+    `revision` and `checksum` are the store's `Fingerprint` when the export started. `size_bytes` is the total size of
+    the export's records. `more` is true if another page follows.
+    """
 
     revision: int
     export: int
@@ -894,7 +907,7 @@ class ExportPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class Commit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The changes of one revision, or a part of them: the new `records`, and the `deleted` keys. No key comes twice."""
+    """All or part of one revision's changes: the written `records` and `deleted` keys. Each key appears only once."""
 
     revision: int
     log_time_ms: int
@@ -903,7 +916,7 @@ class Commit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 class Renewal(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, order=True):
-    """The grant of a lease, or its last keep-alive. `owner` is that of `LeaseStatus`."""
+    """A lease's grant or most recent keep-alive. `owner` is as in `LeaseStatus`."""
 
     log_time_ms: int
     lease: int
@@ -914,15 +927,15 @@ class Renewal(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=60):
     """The response to ReadChanges.
 
-    - `revision`, `log_time_ms`: those of the store's last entry.
-    - `clock_ms`: the time by the node's clock. `lag_ms`: how far log time is behind it, as after an outage.
-    - `access_digest`: changes whenever an access key or a revoked certificate does.
-    - `more_renewals`: further leases follow. The page has no `commits` then.
-    - `next_revision`, `next_skip`: where the next page begins. If that is above `revision`, nothing else has changed.
-    - `checksum`: that of the `Fingerprint` of `revision`.
-    - `access_fingerprint`: the same for access keys and revocations, whose changes have numbers of their own.
-    - `access_changes`: the store's revision and log time at the last change of each access key. Only a page for
-      `revision` 0 has them.
+    - `revision`, `log_time_ms`: the store's position after the last applied entry.
+    - `clock_ms`: the node's wall clock. `lag_ms`: how far log time lags behind it, for example after an outage.
+    - `access_digest`: changes whenever an access key or certificate revocation does.
+    - `more_renewals`: more renewals follow, in which case `commits` is empty.
+    - `next_revision`, `next_skip`: where the next page starts. If this is past `revision`, the reader has caught up.
+    - `checksum`: forms a `Fingerprint` together with `revision`.
+    - `access_fingerprint`: the equivalent for access keys and revocations, whose changes are numbered separately.
+    - `access_changes`: the revision and log time of each access key's last change. Set only if revision 0 was
+      requested.
     """
 
     revision: int
@@ -941,29 +954,33 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class AccessList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):
-    """The response to ListAccess. `more` is true if there are further keys after the last one."""
+    """The response to ListAccess. `more` is true if another page follows."""
 
     keys: tuple[AccessKey, ...]
     more: bool = False
 
 
 class RevokedList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=49):
-    """The response to ListRevoked: for each name, the time before which its certificates are revoked."""
+    """The response to ListRevoked. Certificates issued before `before_s[name]` are revoked."""
 
     before_s: dict[str, int]
 
 
 class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
-    """The response to RunCommands: for each block, the replies of its commands, one after the other. If a block
-    did not run, its response is one of those in `kvstore/redis/protocol/block_replies.py`."""
+    """The response to RunCommands, with the concatenated replies of each block.
+
+    A block that did not run gets one of the responses in `kvstore/redis/protocol/block_replies.py`.
+    """
 
     revision: int
     answers: tuple[bytes, ...]
 
 
 class NodeEvent(Struct, array_like=True, frozen=True, gc=False):
-    """A line of a node's log, such as `leads` or `snapshot sent`. `at_ms` is by the node's clock, since 1970. `level`
-    is `info`, `warning` or `error`."""
+    """An event logged by a node, such as `snapshot sent`.
+
+    `at_ms` is Unix time on the node's clock. `level` is `info`, `warning` or `error`.
+    """
 
     at_ms: int
     level: str
@@ -972,12 +989,12 @@ class NodeEvent(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SlowRequest(Struct, array_like=True, frozen=True, gc=False):
-    """A request that took `seconds` in a node, and ended at `at_ms` since 1970.
+    """A request that took `seconds` on a node and finished at the Unix time `at_ms`.
 
-    - `kind`: the name of the request, such as `Put` or `Txn`. `size_bytes` is its encoded size.
-    - `key`: its first key, cut after 256 bytes. Empty if it has none, or if you may not read it.
-    - `access_key`: the name of its sender. Empty for the node itself, and in a cluster without access keys.
-    - `together`: how many requests shared this time, with this one. Any of them may be the cause.
+    - `kind`: the request type, such as `Put` or `Txn`. `size_bytes` is its encoded size.
+    - `key`: its first key, truncated to 256 bytes. Empty if there is none, or if you may not read it.
+    - `access_key`: the sender's name. Empty for the node itself, and in a cluster without access keys.
+    - `together`: the number of requests timed together, including this one. Any of them may have caused the delay.
     """
 
     at_ms: int
@@ -990,15 +1007,15 @@ class SlowRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class NodeReport(Struct, array_like=True, frozen=True, tag=61):
-    """The response to Report: what one node has measured and seen. Newer nodes may add fields at the end.
+    """The response to Report: one node's statistics and recent events. Newer nodes may add fields at the end.
 
-    - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
-    - `statistics`: numbers by name, such as `disk_free_bytes` or `backup_age_seconds`. An unknown one is left out.
-    - `is_admin`: whether the client has an admin key. Without one, `events` is empty, and `slowest` has only the
-      requests of the client's own access key.
-    - `events`: the last 200 since the node's start, the oldest first.
-    - `slowest`: at most 50 requests of the last hour, the slowest first.
-    - `backup_problem`: the reason of the alarm `backup_failed`, for a client that may read all records.
+    - `clock_ms`: Unix time on the node's clock.
+    - `statistics`: metrics such as `disk_free_bytes` or `backup_age_seconds`. Unavailable ones are omitted.
+    - `is_admin`: whether the client has an admin key. If not, `events` is empty, and `slowest` contains only requests
+      sent with the client's own access key.
+    - `events`: the last 200 events since the node started, oldest first.
+    - `slowest`: up to 50 requests from the last hour, slowest first.
+    - `backup_problem`: the cause of the `backup_failed` alarm, if the client may read all records.
     - `readable`: the prefixes that the client may read.
     """
 
@@ -1013,9 +1030,12 @@ class NodeReport(Struct, array_like=True, frozen=True, tag=61):
 
 
 class SizesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=62):
-    """The response to CountSizes. `groups` has for each group the number of its records, and the bytes of their keys
-    and values. Records without a group count under `b""`. `next_key` is the first key that was not counted, and
-    `next_group` is its group. `next_key` is empty at the end of the range."""
+    """The response to CountSizes.
+
+    `groups` maps each group to its record count and the total size of its keys and values. Ungrouped records are
+    counted under `b""`. `next_key` is the first key not counted (empty at the end of the range), and `next_group` is
+    its group.
+    """
 
     groups: dict[bytes, list[int]]
     next_key: bytes = b""
@@ -1023,8 +1043,10 @@ class SizesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class PrefixSize(Struct, frozen=True, gc=False):
-    """How many `records` have this `prefix`, and the size of their keys and values. If the count is not `complete`,
-    the true numbers may be larger."""
+    """The number of `records` under `prefix`, and the total size of their keys and values.
+
+    Both are lower bounds unless `complete` is true.
+    """
 
     prefix: bytes
     records: int
@@ -1033,7 +1055,7 @@ class PrefixSize(Struct, frozen=True, gc=False):
 
 
 class ErrorResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=127):
-    """A refusal, as a result. The request changed nothing. `operation` is the same as in `errors.KvError`."""
+    """The result of a rejected request, which changed nothing. The fields are as in `errors.KvError`."""
 
     code: str
     message: str
@@ -1065,8 +1087,11 @@ Result = Union[
 
 
 class Event(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A change of one key by one transaction. `record` is the new record, or None if the key was deleted. `prev` is the
-    record before, if the watch asked for it and there was one."""
+    """A change to one key by one transaction.
+
+    `record` is the new record, or None if the key was deleted. `prev` is the previous record, if there was one and the
+    watch requested it.
+    """
 
     key: bytes
     revision: int
@@ -1075,7 +1100,7 @@ class Event(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
     @property
     def parts(self) -> tuple[KeyPart, ...]:
-        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        """The key as a tuple. Raises `ValueError` if it is not a tuple key."""
         return key_parts(self.key)
 
     @property
@@ -1087,7 +1112,7 @@ class Event(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class Member(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A member of the cluster. `voter` is false for a learner. `node_id` is empty until the node has told its id."""
+    """A member of the cluster. `voter` is false for a learner. `node_id` is empty until the node has reported it."""
 
     name: str
     peer_address: str
@@ -1105,21 +1130,21 @@ class PeerStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class NodeStatus(Struct, array_like=True, frozen=True):
-    """The state of one node, in its own words. Newer nodes may add fields at the end.
+    """The status that a node reports about itself. Newer nodes may add fields at the end.
 
-    - `leader`: empty if the node knows no leader.
-    - `version`: that of the node's program. `cluster_version` is a number of its own (`versions.py`).
-    - `alarms`: has "quota" while the store is as large as its quota allows. `alarms.py` has those about replicas,
-      such as "disk_stalled:NAME". "backup_failed" says that a backup has failed, and
-      "backup_late" that the follower of backups has saved nothing new for two minutes.
-    - `behind`: says in words how the node lags behind its leader. Empty if it is up to date, as far as it knows.
-    - `size_bytes`: the size of all records and of the history that is kept.
+    - `leader`: empty if no leader is known.
+    - `version`: the node's software version, as opposed to `cluster_version` (`versions.py`).
+    - `alarms`: "quota" while the store is at its quota, "backup_failed" after a failed backup, "backup_late" if the
+      backup follower has saved nothing new for two minutes, and the replica alarms in `alarms.py`, such as
+      "disk_stalled:NAME".
+    - `behind`: a description of the node's replication lag. Empty if the node believes it is up to date.
+    - `size_bytes`: the size of all records and of the retained history.
     - `node_id`: the id of the node's log, the same as `Member.node_id`.
     - `tls`: `required`, `optional` or `off`.
-    - `relays`: the node can pass requests on to the leader now, or is the leader.
-    - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
-    - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
-    - `leapt_ms`: what a backup needs to know of the time of commands (`state/extension.py`).
+    - `relays`: whether the node is the leader or can currently forward requests to it.
+    - `ancestors`: the ids of the clusters that this one was restored or recovered from, most recent first.
+    - `clock_ms`: Unix time on the node's clock.
+    - `leapt_ms`: the command time offset to store in a backup (`state/extension.py`).
     """
 
     name: str
@@ -1150,13 +1175,12 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     leapt_ms: int | None = None
 
 
-# --- between consensus and the state machine -------------------------------------------------------------------------
+# --- shared by Raft and the state machine -----------------------------------------------------------------------------
 
 
 class Checkpoint(NamedTuple):
-    """The position of a checkpoint: it holds the state after the entry `index`, which has `term`. `members` is the
-    payload of the last MEMBERS entry up to there."""
+    """The `index` and `term` of the last entry in a checkpoint. `members` is the payload of its last MEMBERS entry."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows the unused tuple.index
     term: int
     members: bytes

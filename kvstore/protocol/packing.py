@@ -1,7 +1,7 @@
-"""Packed records: a header (format, revisions, version, lease), then the value.
+"""The packed record format: a header (format, revisions, version, lease) followed by the value.
 
-The state machine stores records in this form. The digest of a store is a hash over it, so clients that make or check a
-backup need it as well.
+The state machine stores records in this format. Digests are computed over it, so clients also need it to create and
+verify backups.
 """
 
 from __future__ import annotations
@@ -21,6 +21,6 @@ unpack_header: Callable[[bytes], tuple[int, int, int, int, int]] = _HEADER.unpac
 
 
 def pack(record: Record) -> bytes:
-    """Return a record in its packed form, which does not have the key."""
+    """Return the packed form of a record, which excludes the key."""
     header = pack_header(FORMAT, record.create_revision, record.mod_revision, record.version, record.lease)
     return header + record.value

@@ -1,20 +1,20 @@
-"""The cluster version: the number of the rules by which log entries are applied, and how a cluster moves to new rules.
+"""The cluster version, which determines the rules for applying log entries.
 
-Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`), and adds the messages for
-repairs and scrubs. `server/upgrade.py` converts older data directories. A rolling upgrade works like this:
+Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`) and adds the repair and scrub
+messages. `server/upgrade.py` converts older data directories. A rolling upgrade works as follows:
 
-- A node tells the others its `VERSION` in the handshake. It has the rules of all versions from `OLDEST` up to this one.
-- The cluster version is part of the state. A new or restored cluster begins at `OLDEST`. When all members know a newer
-  version, the leader raises it by a log entry. It never falls.
-- A log entry carries the cluster version at the time of its proposal. A node refuses an entry or a state of a version
-  whose rules it lacks (`data_format_newer`, `data_format_older`).
-- The leader refuses a request that needs a newer version than the cluster has (`upgrade_pending`).
+- Each node announces its `VERSION` in the handshake, and supports every version from `OLDEST` to `VERSION`.
+- The cluster version is part of the state. A new or restored cluster starts at `OLDEST`. Once all members support a
+  newer version, the leader raises it through a log entry. It never decreases.
+- Each log entry carries the cluster version at the time it was proposed. A node rejects an entry or state with an
+  unsupported version (`data_format_newer`, `data_format_older`).
+- The leader rejects requests that require a newer cluster version (`upgrade_pending`).
 
-Members can therefore be upgraded one after the other, in any order. While one old member is left, all can go back.
+Members can therefore be upgraded one at a time, in any order, and rolled back as long as one old member remains.
 
-To add a request, raise `VERSION` and name the request in `SINCE`, for example `{model.Rename: 15}`. To change a
-decision inside `apply`, raise `VERSION` and keep the old decision for entries with `entry.version < 15`. The text of a
-refusal is such a decision, because sessions store responses.
+To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 15}`. To change the
+behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 15`. This
+includes rewording its error messages, because responses are stored in sessions and count towards size limits.
 """
 
 from __future__ import annotations
@@ -25,35 +25,35 @@ from kvstore.protocol.errors import StartupError, Unavailable
 VERSION = 14
 OLDEST = 13
 SINCE: dict[type, int] = {}
-"""The requests and operations that need a newer version than `OLDEST`."""
+"""The minimum version of each request or operation type introduced after `OLDEST`."""
 
 
 def needed_by(mutation: model.Mutation) -> int:
-    """Return the version that a cluster must have for this request."""
+    """Return the minimum cluster version for this request."""
     if isinstance(mutation, model.Txn):
         return max(map(needed_by, (*mutation.success, *mutation.failure)), default=OLDEST)
     return SINCE.get(type(mutation), OLDEST)
 
 
 def check(mutation: model.Mutation, cluster_version: int) -> None:
-    """Raise `Unavailable(upgrade_pending)` if the request needs a newer version than the cluster has."""
+    """Raise `Unavailable(upgrade_pending)` if the request requires a newer cluster version."""
     needed = needed_by(mutation)
     if needed > cluster_version:
         raise Unavailable(
-            f"this request needs version {needed} on all members, and the cluster is at {cluster_version}; the leader "
-            "raises it within a second once the last member is upgraded and can be reached",
+            f"this request needs version {needed} on all members, but the cluster is at {cluster_version}; the leader "
+            "raises the version within a second once every member is upgraded and reachable",
             code="upgrade_pending",
         )
 
 
 def check_known(what: str, version: int) -> None:
-    """Raise `StartupError` if this program lacks the rules of a state or a log entry. `what` names it."""
+    """Raise `StartupError` if `version` is unsupported. `subject` describes the state or log entry that uses it."""
     if version > VERSION:
-        message = f"{what} is of version {version}, and this program knows versions up to {VERSION}: run a newer one"
+        message = f"{what} has version {version}, but this release supports versions up to {VERSION}: upgrade kvstore"
         raise StartupError(message, code="data_format_newer")
     if version < OLDEST:
         raise StartupError(
-            f"{what} is of version {version}, and this program knows versions from {OLDEST} on: use the program that "
-            'has written it, or see "Upgrade" in docs/operate/operations.md',
+            f"{what} has version {version}, but this release requires version {OLDEST} or later: use the release "
+            'that wrote it, or see "Upgrade" in docs/operate/operations.md',
             code="data_format_older",
         )
